@@ -98,6 +98,7 @@ class Sums(NamedTuple):
 
 
 _NO_SUMS: Final = Sums()
+_NO_MOMENT: Final = Moment()
 _AT: Final = {name: at for at, name in enumerate(Sums._fields)}
 _read_moment: Final = operator.attrgetter(*Moment._fields)
 
@@ -140,7 +141,7 @@ class MountReports:
         self._marks: list[_KeptReport] = []  # about SLOT_S apart; the window begins at the first
         self._recent = _NO_SUMS
         self._skipped: _KeptReport | None = None  # the first report, if it was not read
-        self.moment = Moment()
+        self.moment = _NO_MOMENT
         self.set_aside: tuple[tuple[str, str], ...] = ()  # paths and places, from the newest report
 
     @property

@@ -78,15 +78,6 @@ class _Recall:
     later: list[Callable[[], None]] = field(default_factory=list)
 
 
-@dataclass(slots=True)
-class _Late:
-    """Of a session that may send late changes. `revoked`: the directories that this leader has taken from it; those of an
-    earlier leader are unknown. `overtaken`: inodes that others are known to have changed since."""
-
-    revoked: set[int] = field(default_factory=set)
-    overtaken: set[int] = field(default_factory=set)
-
-
 class LeaseTable:
     """The leases of one leadership."""
 
@@ -99,8 +90,11 @@ class LeaseTable:
         self._held: dict[int, set[int]] = {}  # directories by session
         self._recalls: dict[Wanted, _Recall] = {}
         self._awaited: dict[int, dict[int, None]] = {}  # volume -> earlier sessions that its grace period waits for
+        self._awaited_in: dict[int, int] = {}  # the volume of each of these sessions
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
-        self._late: dict[int, _Late] = {}  # by session
+        self._late: set[int] = set()  # sessions that may send late changes
+        self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
+        self._overtaken: dict[int, set[int]] = {}  # by late session: inodes that others are known to have changed since
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.headroom = Headroom(txn)
         self.get = self._leases.get
@@ -111,23 +105,26 @@ class LeaseTable:
         return len(self._leases)
 
     def load(self, sessions: Iterable[Session]) -> None:
-        """Begin the grace period for these sessions of an earlier leadership."""
+        """Begin the grace period for these sessions of an earlier leadership. All mounts wait for this loop, so it
+        allocates little."""
         for session in sessions:
-            self._late[session.session] = _Late()
+            self._late.add(session.session)
             self._awaited.setdefault(session.volume, {})[session.session] = None
-            self.wait([(session.session, EVERYTHING)], partial(self._is_back, session))
+            self._awaited_in[session.session] = session.volume
+            self._recalls.setdefault((session.session, EVERYTHING), _Recall(self._clock()))  # `connected` sends it
 
     def make_late(self, session: int) -> None:
         """A session that had expired is back. It has no leases, but may have changes that it made under them."""
-        self._late[session] = _Late()
+        self._late.add(session)
 
-    def _is_back(self, session: Session) -> None:
-        awaited = self._awaited[session.volume]
-        del awaited[session.session]
+    def _is_back(self, session: int) -> None:
+        volume = self._awaited_in.pop(session)
+        awaited = self._awaited[volume]
+        del awaited[session]
         if not awaited:
-            del self._awaited[session.volume]
+            del self._awaited[volume]
         elif len(awaited) == 1:
-            for then in self._held_back.pop(session.volume, ()):
+            for then in self._held_back.pop(volume, ()):
                 then()
 
     def end(self) -> None:
@@ -213,11 +210,11 @@ class LeaseTable:
 
     def overtaken(self, session: int) -> set[int]:
         """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
-        return self._late[session].overtaken
+        return self._overtaken.setdefault(session, set())
 
     def revoked_from(self, ino: int) -> list[int]:
         """The late sessions whose lease on this directory was revoked."""
-        return [session for session, late in self._late.items() if ino in late.revoked]
+        return [session for session, revoked in self._revoked.items() if ino in revoked]
 
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
         """During a volume's grace period: what a request of this session has to wait for next. It waits at most twice,
@@ -356,7 +353,9 @@ class LeaseTable:
 
     def drop_session(self, session: int) -> None:
         """The session holds nothing any more, and has no changes left to send."""
-        self._late.pop(session, None)
+        self._late.discard(session)
+        self._revoked.pop(session, None)
+        self._overtaken.pop(session, None)
         self._drop_all(session)
 
     def look(self) -> None:
@@ -373,7 +372,8 @@ class LeaseTable:
         session, held = self._sessions.get(number), self._held.get(number, set())
         lost = set(held) if what == EVERYTHING else held & {what}
         if session is not None:
-            self._late.setdefault(number, _Late()).revoked.update(lost)
+            self._late.add(number)
+            self._revoked.setdefault(number, set()).update(lost)
             if session.stream is not None:
                 session.stream.end(_REVOKED)
         if lost:
@@ -410,5 +410,7 @@ class LeaseTable:
             self._ask(key, recall.later)
         else:
             recall.waiting += recall.later
+        if what == EVERYTHING and session in self._awaited_in:
+            self._is_back(session)
         for then in recall.waiting:
             then()

@@ -5,7 +5,7 @@ thousands of mounts that must not take an attach each. So the proxy
 
 1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
 2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
-3. has the other mounts attach again at once, and those that it vouched for at a steady pace;
+3. has the other mounts attach again at once, and those that it vouched for later, at a steady pace;
 4. ends step 1 when the last of their old caches is gone.
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
@@ -62,6 +62,7 @@ _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for wh
 #: After a failover, the mounts that wait for nothing attach again at this pace. A rush would delay those that do wait.
 _RETURNS_PER_S: Final = 32
 _RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
+_VOUCH_S: Final = 0.001  # for each mount here, the first return is so much later. All programs wait for step 2
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
 _RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
 _FAILURES_LOGGED: Final = 10  # fewer are normal during an election
@@ -239,7 +240,9 @@ class ProxiedSessions:
             elif volumes and clock() >= covered_until_s:
                 volumes.clear()
                 uplink.link.send(watch_volumes=link_pb2.Numbers())
-            if is_linked and (count := int((clock() - returned_s) * _RETURNS_PER_S)):
+            if not is_linked:
+                returned_s = clock() + min(len(self._sessions) * _VOUCH_S, LEASE_S)
+            elif (count := int((clock() - returned_s) * _RETURNS_PER_S)) > 0:
                 returned_s += count / _RETURNS_PER_S
                 await self._return(count)
             await asyncio.sleep(_LOOK_S)

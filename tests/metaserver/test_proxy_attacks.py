@@ -457,3 +457,17 @@ async def test_mounts_return_at_the_full_rate_after_a_failover(monkeypatch) -> N
     sessions._link.get, sessions._resources.clock = lambda: near, lambda: near.is_trusted.call_count
     await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
     assert sum(call.args[0] for call in sessions._return.call_args_list) in (14, 15)
+
+
+@pytest.mark.parametrize(("mounts", "first_s"), [(1, 3), (3000, 6), (30_000, 8)])
+async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypatch, mounts: int, first_s: int) -> None:
+    """Early returns took half of the CPU time while all programs waited. The link is in use after 2 s."""
+    monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
+    near, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []
+    sessions = Mock(_sessions=range(mounts), _leader=lambda: None)
+    sessions._resources.clock = clock = lambda: near.is_trusted.call_count
+    sessions._link.get = lambda: near if clock() > 2 else None
+    sessions._return = AsyncMock(side_effect=lambda count: returns.append((clock(), count)))
+    await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
+    assert returns[0][0] == first_s
+    assert max(count for _, count in returns) == proxied_sessions._RETURNS_PER_S  # the wait has earned no burst
