@@ -82,6 +82,9 @@ def _pattern(text: str) -> str:
 
 Quantity = Annotated[str, _like(f"({_QUANTITY})?", "write a quantity such as 500m or 2Gi")]
 VolumeName = Annotated[str, _like(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", "write 1 to 63 letters, digits, '.', '_' and '-'")]
+VolumeNames = Annotated[
+    str, _like(r"\*|([a-z0-9][a-z0-9-]{0,62}(, ?|$)){0,128}", "write up to 128 names of volumes, separated by commas, or *")
+]
 VolumePath = Annotated[str, AfterValidator(_path)]
 Cache = Annotated[
     str,
@@ -136,6 +139,11 @@ class VolumeAttributes(MountSettings):
     volume: VolumeName
     path: VolumePath = ""  # what the claim's pods see
     directory: VolumePath = ""  # of the class; `path` is in it
+    attached_volumes: VolumeNames = ""  # which pods may reach through junctions
+
+    @property
+    def attached(self) -> tuple[str, ...]:
+        return tuple(self.attached_volumes.replace(",", " ").split())
 
     @model_validator(mode="after")
     def _nested(self) -> Self:

@@ -26,7 +26,7 @@ from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.tls.certificates import alternative_names, principals
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
 
     from keelfs.objects.encryption import Encryption
 
@@ -104,8 +104,18 @@ class Secret:
     def url(self, volume: str, path: str = "") -> VolumeUrl:
         return VolumeUrl(self.servers, volume, path.encode())
 
-    def token(self, volume: str, path: str, label: str, now_s: float, ttl_s: int, *, read_only: bool = False) -> str:
-        """Sign a token for one directory. Raises ClientError."""
+    def token(
+        self,
+        volume: str,
+        path: str,
+        label: str,
+        now_s: float,
+        ttl_s: int,
+        *,
+        read_only: bool = False,
+        attached: Sequence[str] = (),
+    ) -> str:
+        """Sign a token for one directory, and for the `attached` volumes. Raises ClientError."""
         try:
             chain = x509.load_pem_x509_certificates(self.cert.encode())
             name = principals(alternative_names(chain[0])[1])[0].name
@@ -113,7 +123,7 @@ class Secret:
             raise _wrong("has no KeelFS client certificate in tls.crt; create one with `keelfs cluster certs client`") from None
         limit = Grant(name, Role.MOUNT, volume, path.encode(), mode=Mode.READ_ONLY if read_only else Mode.READ_WRITE)
         try:
-            return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode())
+            return tokens.create(limit, label, now_s, ttl_s, chain, self.key.encode(), attached)
         except Denied as error:
             raise _wrong(f"cannot sign a token: {error}") from None
 

@@ -173,7 +173,10 @@ def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant |
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
     """Invariant A4. Raises Denied."""
     if not limit.covers(volume, path):
-        raise Denied(f"the token is for {_place(limit.volume, limit.path)}; mount that directory, or one below it")
+        advice = "mount that directory, or one below it"
+        if limit.volume != volume:
+            advice += ". To cross a junction, a token needs --cross-junctions, and a PersistentVolume needs attachedVolumes"
+        raise Denied(f"the token is for {_place(limit.volume, limit.path)}; {advice}")
     if not limit.admits(address):
         raise Denied(f"the token does not allow the address {address}; create one that does")
     narrowed = intersect(grant, limit)

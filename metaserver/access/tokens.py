@@ -2,6 +2,7 @@
 
     header    alg: ES256, typ: keelfs+jwt, x5c: the issuer's certificate, then any intermediate ones
     claims    aud: keelfs, nbf, exp, label, limit: a mount grant (core/access/grant.py)
+              attached (optional): further volumes, which it covers whole and on the same terms, to cross junctions
 
 A token proves only who has issued it. policy.py decides what it allows, from the grants of the moment. No error quotes a token.
 
@@ -29,8 +30,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from keelfs.core.access import grant as grants
-from keelfs.core.access.grant import NODE, Grant, Role
+from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.errors import FsError
+from keelfs.core.naming import require_volume_name
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.protos.framing import TOKEN_BYTES_MAX
@@ -88,15 +90,31 @@ class Token:
     starts_s: int
     expires_s: int  # no later than the certificates
     chain: tuple[x509.Certificate, ...]
+    attached: tuple[str, ...]  # names of volumes, or ALL_VOLUMES
 
     @property
     def identity(self) -> str:
         return f"{self.limit.name}/{self.label}"
 
+    def limit_in(self, volume: str) -> Grant:
+        """In its own volume, a token never reaches beyond its directory."""
+        if volume != self.limit.volume and (volume in self.attached or ALL_VOLUMES in self.attached):
+            return replace(self.limit, volume=volume, path=b"")
+        return self.limit
 
-def create(limit: Grant, label: str, now_s: float, ttl_s: int, chain: Sequence[x509.Certificate], key_pem: bytes) -> str:
+
+def create(
+    limit: Grant,
+    label: str,
+    now_s: float,
+    ttl_s: int,
+    chain: Sequence[x509.Certificate],
+    key_pem: bytes,
+    attached: Sequence[str] = (),
+) -> str:
     """Sign a token. Raises Denied if no server would accept it."""
-    text = _sign(_MOUNT, {"label": label, "limit": grants.to_fields(limit)}, now_s, ttl_s, chain, key_pem)
+    claims = {"label": label, "limit": grants.to_fields(limit), **({"attached": [*attached]} if attached else {})}
+    text = _sign(_MOUNT, claims, now_s, ttl_s, chain, key_pem)
     parse(text)
     return text
 
@@ -113,14 +131,15 @@ def parse(text: str) -> Token:
     issuer, claims, expires_s, chain = _open(_MOUNT, text)
     if not LABEL.fullmatch(claims["label"]):
         raise _MOUNT.invalid("its label must be 1 to 64 letters, digits, '.', '_' and '-'")
-    return Token(issuer, claims["label"], _limit(claims["limit"]), claims["nbf"], expires_s, chain)
+    limit, attached = _limit(claims["limit"]), _attached(claims.get("attached", []))
+    return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached)
 
 
-def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
-    """The caller that shows this token from `address`. `authorities`: the trusted CAs, as DER. Raises Denied."""
+def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> Caller:
+    """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     token = parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    bearer = Caller(token.identity, address, token.expires_s, token.limit, issuer=issuer)
+    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer)
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 
@@ -214,6 +233,17 @@ def _limit(fields: object) -> Grant:
     if limit.role is not Role.MOUNT or limit.name.startswith(NODE) or limit.quotas or limit.sessions or limit.expires_s:
         raise _MOUNT.invalid("its limit must be a client's mount grant, without quotas, sessions and expiry")
     return limit
+
+
+def _attached(names: object) -> tuple[str, ...]:
+    if not isinstance(names, list) or any(type(name) is not str for name in names):
+        raise _MOUNT.invalid("its attached volumes must be a list of names")
+    try:
+        for name in set(names) - {ALL_VOLUMES}:
+            require_volume_name(name)
+    except FsError as error:
+        raise _MOUNT.invalid("one of its attached volumes has an invalid name") from error
+    return tuple(names)
 
 
 def _time(seconds: float) -> datetime.datetime:

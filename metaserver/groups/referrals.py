@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 from collections.abc import Iterable
+from functools import partial
 
 from keelfs.core.access.grant import ALL_VOLUMES, Grant, Role
 from keelfs.core.cluster import catalog
@@ -67,7 +68,7 @@ def for_attach(resources: ServerResources, raw: bytes, caller: Caller) -> Ending
             if attach.token and not caller.insecure:
                 from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
 
-                caller = policy.verified(tokens.verify, attach.token, caller.address)
+                caller = policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, caller.address)
             if may_know(policy.grants(caller), attach.volume) and (not caller.limit or may_know([caller.limit], attach.volume)):
                 return for_stream(resources, home)
     return None

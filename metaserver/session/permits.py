@@ -97,7 +97,7 @@ class Permits:
             raise Denied("a token does not allow relaying; a mirror needs a certificate")
         from keelfs.metaserver.access import tokens  # slow to import, and many servers never see a token
 
-        return self.policy.verified(tokens.verify, attach.token, connected.address)
+        return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
     def outer_grant(self, caller: Caller, volume: str, path: bytes) -> Grant | None:
         """The grant that a token narrows, if it names users. They must be able to reach the token's directory: otherwise a

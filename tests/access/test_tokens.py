@@ -86,6 +86,22 @@ async def holder(tmp_path: Path) -> AsyncIterator[Holder]:
         yield Holder(site, admin, await mkdir(admin, admin.root, b"team"), stack)
 
 
+async def test_a_token_reaches_an_attached_volume_only_if_it_names_it_and_has_a_grant(holder: Holder) -> None:
+    """Invariant A4."""
+    await holder.site.admin.make_volume("other")
+    named, every = (
+        signed(holder.certs, attached=one, limit=LIMIT | {"mode": "read-only"}) for one in (["other", "vol"], ["*"])
+    )
+    assert "has no grant" in await holder.refusal(named, b"", volume="other")
+    await holder.site.grant("team", volume="*")
+    for token in (signed(holder.certs), signed(holder.certs, attached=["third"])):
+        assert "--cross-junctions" in await holder.refusal(token, b"", volume="other")
+    for token in (named, every):
+        peer = await holder.attach(token, b"", volume="other")
+        assert json.loads(peer.attached.grant_json)["mode"] == "read-only"
+        assert "the token is for 'vol/team'" in await holder.refusal(token, b"")
+
+
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
     certs, now = holder.certs, int(time.time())
     make_missing(tmp_path / "foreign", "team", (), ())
@@ -104,6 +120,7 @@ async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> Non
             *("..", "ü.ü.ü", base64.b64encode(b"[" * 9000).decode() + ".."),
         ],
         "longer": [signed(certs, more="x" * 20_000)],
+        "attached volumes": [signed(certs, attached=one) for one in ("other", None, [7], [[]], {"a": 1}, [""], ["a/b"])],
         "another service": [signed(certs, aud="other")],
         "does not trust": [signed(tmp_path / "foreign")],
         "client certificate": [signed(certs, "server"), signed(certs, "ca")],
@@ -129,10 +146,10 @@ def test_garbage_in_any_place_is_only_denied(tmp_path: Path) -> None:
         damaged = der[:at] + bytes([der[at] ^ rng.randrange(8, 128)]) + der[at + 1 :]
         texts.append(signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}))
     trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
-    assert tokens.verify(signed(tmp_path), trusted, "127.0.0.1", time.time()).certificate.roots == trusted
+    assert tokens.verify(signed(tmp_path), trusted, "127.0.0.1", time.time(), volume="vol").certificate.roots == trusted
     for text in texts:
         with pytest.raises(Denied):
-            tokens.verify(text, trusted, "127.0.0.1", time.time())
+            tokens.verify(text, trusted, "127.0.0.1", time.time(), volume="vol")
 
 
 async def test_a_token_is_never_wider_than_the_live_grant(holder: Holder) -> None:
@@ -205,10 +222,9 @@ def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path
     ca, der = (ssl.PEM_cert_to_DER_cert((tmp_path / f"{name}.crt").read_text()) for name in ("ca", "team"))
     bit_string = der.replace(b"\x0c\x04team", b"\x03\x04\0eam")  # the library raises TypeError when it formats this name
     for damaged in (bit_string, *(der[:at] + bytes([der[at] ^ 15]) + der[at + 1 :] for at in range(len(der)))):
+        text = signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]})
         with pytest.raises(Denied):
-            tokens.verify(
-                signed(tmp_path, header={"x5c": [base64.b64encode(damaged).decode()]}), frozenset([ca]), "", time.time()
-            )
+            tokens.verify(text, frozenset([ca]), "", time.time(), volume="vol")
 
 
 async def test_the_tokens_of_an_administrator_have_the_usual_limits(holder: Holder) -> None:

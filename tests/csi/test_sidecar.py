@@ -329,6 +329,12 @@ async def test_a_new_pod_brings_a_deleted_secret_back(server, api, renewal, app)
     assert await renewal.round(app, await admitted(api, pod("next", "data")), after_s=10)
 
 
+async def test_the_tokens_cover_the_attached_volumes_of_a_static_volume(server, renewal, app):
+    server.all("persistentvolumes")[0]["spec"]["csi"]["volumeAttributes"]["attachedVolumes"] = "models, corpus"
+    data = await renewal.round(app)
+    assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("models", "corpus")}
+
+
 async def test_a_read_only_volume_gives_no_writable_token(server, renewal, app):
     server.all("persistentvolumes")[0]["spec"]["csi"]["readOnly"] = True
     data = await renewal.round(app)

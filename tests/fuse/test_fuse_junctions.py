@@ -322,7 +322,7 @@ def test_other_kinds_of_mounts_cross_junctions(site: Site, options: tuple[object
     assert (site.here / "j/f").stat().st_uid == (65534 if "--squash" in options else 0)
 
 
-def test_a_grant_does_not_reach_below_a_junction(site: Site) -> None:
+def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Site) -> None:
     site.attach("j")
     token = site.cluster.home / "bob.token"
     site.cluster.keelfs("grant", "add", "bob", site.url)
@@ -331,6 +331,12 @@ def test_a_grant_does_not_reach_below_a_junction(site: Site) -> None:
         assert [one.name for one in volume.scandir("/")] == ["j"]
         assert errno_of(volume.listdir, "j") == errno.EACCES
     assert errno_of(lambda: keelfs.Volume(f"{site.url}/j", token_file=token)) == errno.EACCES
+    made = site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token, "--cross-junctions")
+    assert "bob has no grant for the attached volume" in made.stderr
+    site.cluster.keelfs("grant", "add", "bob", site.url, "--cross-junctions")
+    (site.here / "j/f").touch()
+    with keelfs.Volume(site.url, token_file=token) as volume:
+        assert volume.listdir("j") == ["f"]
 
 
 @pytest.mark.soak

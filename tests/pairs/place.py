@@ -42,13 +42,14 @@ class Stage:
     ) -> None:
         """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group. `proxied`: there are
         three voters and a learner, n4. That one serves the first mount, and n2 all other clients. `attached`: both
-        mounts are of another volume, and reach this one through a junction."""
+        mounts are of another volume, and reach this one through a junction; with takeover, the first by a token, as a pod."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
         self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
         self._junction = "inner" if attached else ""
+        self._is_pod = attached and takeover
         if proxied:
             self._options += ("--prefer-node", self.cluster.place("n4").listen)
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen
@@ -63,6 +64,9 @@ class Stage:
             if self._junction:
                 self.run("format", url, "--store", f"file://{self.cluster.home}/outer.store")
                 self.run("volume", "attach", VOLUME, f"{url}/{self._junction}")
+            if self._is_pod:
+                self.run("token", "create", url, "--cross-junctions", "--out", token := self.cluster.home / "token")
+                self._options += ("--token-file", token)
             self.cluster.mount("one", *self._options, url=url)
             self.cluster.mount("two", *self.options, url=url)
             return

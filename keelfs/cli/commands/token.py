@@ -12,15 +12,16 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from keelfs.admin_client import admin
+from keelfs.admin_client import admin, asked
 from keelfs.base.console import emit_fields, emit_json, say, second_text
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
+from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import Terms
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption, ServerArgument
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -47,15 +48,23 @@ def create(
     ] = "",
     out: Annotated[Path | None, typer.Option(metavar="FILE", help="Replace this file, instead of writing to stdout.")] = None,
     offline: Annotated[bool, typer.Option("--offline", help="Do not ask the server whether a grant covers the token.")] = False,
+    cross: CrossOption = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Sign a token with the key of this client. It never allows more than the grant does."""
     url, path = volume_path(target)
     files, ttl_s = _own_files(target, url), math.ceil(parse_duration(ttl))
+    attached: list[str] = []
+    if cross:
+        if offline:
+            raise ClientError("only the servers know the junctions; leave out --offline", exit_code=ExitCode.USAGE)
+        with asked(str(url), admin_at, target) as client:
+            attached = [one.volume for one in junction.reached(client, url.volume, path)]
     try:
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
-        text = tokens.create(limit, label, time.time(), ttl_s, load_certificates(Path(files.cert)), read_file(Path(files.key)))
+        chain, key = load_certificates(Path(files.cert)), read_file(Path(files.key))
+        text = tokens.create(limit, label, time.time(), ttl_s, chain, key, attached)
     except (CertificateError, Denied) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     token = tokens.parse(text)
@@ -95,6 +104,7 @@ def show(
         emit_json(found)
         return
     lists = {"as user" if limit.squash else "users": limit.users, "groups": limit.groups, "from": limit.networks}
+    lists["attached volumes"] = token.attached
     emit_fields(
         [
             ("identity", token.identity),
@@ -115,6 +125,7 @@ def describe(token: tokens.Token, now_s: float) -> dict[str, Any]:
         "issuer": token.issuer,
         **{name: getattr(token.limit, name) for name in ("volume", "path", "mode", "users", "groups", "squash", "networks")},
         "snapshots": token.limit.snapshots,
+        "attached": token.attached,
         "expires_s": token.expires_s,
         "expired": token.expires_s <= now_s,
     }
@@ -148,6 +159,8 @@ def _excess(token: tokens.Token, live: Sequence[Grant]) -> str:
     grant = covering_grant(live, limit.volume, limit.path)
     if grant is None:
         return f"{limit.name} has no grant for this directory, so the token cannot mount it; see `keelfs grant show`"
+    if lacking := [one for one in token.attached if covering_grant(live, one, b"") is None]:
+        return f"{limit.name} has no grant for the attached volume {lacking[0]}; use `keelfs grant add --cross-junctions`"
     both = grants.intersect(grant, limit)
     if both is None:
         return f"the token will be refused, because the grant of {limit.name} does not allow its users and groups"

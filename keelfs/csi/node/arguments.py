@@ -63,10 +63,17 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[Record, Stage
     path = {"claim": attributes.path, "class": attributes.directory, "volume": ""}[sharing]
     handle = request.volume_id if sharing == "claim" else ""
     of_pod = {name: value for name, value in settings.items() if not name.startswith("warmup")}
-    key = digest(handle, attributes.volume, path, of_pod, options, dict(request.secrets))
+    key = digest(handle, attributes.volume, path, of_pod, options, dict(request.secrets), *attributes.attached)
     owner = digest(handle) if handle else key
     record = Record(
-        key=key, owner=owner, volume=attributes.volume, path=path, handle=handle, settings=of_pod, options=[*options]
+        key=key,
+        owner=owner,
+        volume=attributes.volume,
+        path=path,
+        handle=handle,
+        settings=of_pod,
+        options=[*options],
+        attached=attributes.attached,
     )
     below = attributes.path.removeprefix(path).lstrip("/")
     return record, Staged(staging_path=require_path(request.staging_target_path), mode=mode, path=below)

@@ -58,8 +58,8 @@ class Credentials:
         if self.secret.insecure:
             return ""
         read_only = Options.parse(record.options).for_kernel().read_only
-        label = host.name[:_LABEL_MAX]
-        return self.secret.token(record.volume, record.path, label, time.time(), host.times.token_s, read_only=read_only)
+        label, now_s, ttl_s = host.name[:_LABEL_MAX], time.time(), host.times.token_s
+        return self.secret.token(record.volume, record.path, label, now_s, ttl_s, read_only=read_only, attached=record.attached)
 
     def identity(self, host: Host, record: Record) -> str:
         """A running mount cannot change it. Raises ClientError."""

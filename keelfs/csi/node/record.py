@@ -43,6 +43,7 @@ class Record(BaseModel):
     handle: str  # of the only volume; empty if the mount is shared
     settings: dict[str, str]  # MountSettings of the class
     options: list[str]
+    attached: tuple[str, ...] = ()  # volumes that its token covers too
     squashed: bool = False
     volumes: dict[str, Staged] = {}  # by volume ID. Without any, the mount ends
     served: bool = False  # it has answered, so it may hold data

@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
@@ -167,8 +168,9 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}
     # Not --key-file: only the mode 0444 lets the container's user read a Secret. The arguments cannot hold a blank.
     access += [f"--key-command=cat<{layout.KEY_DIR / name}" for name in key_files]
+    sign = partial(secret.token, place.volume, place.path, label, now_s, ttl_s, attached=place.attached)
     tokens = {
-        key: "" if secret.insecure else secret.token(place.volume, place.path, label, now_s, ttl_s, read_only=flag)
+        key: "" if secret.insecure else sign(read_only=flag)
         for key, flag in ((layout.TOKEN, read_only), (layout.READ_ONLY_TOKEN, True))
     }
     arguments = " ".join([str(secret.url(place.volume, place.path)), *access, *options.arguments()])
