@@ -336,8 +336,7 @@ def _readdir(w: Inputs) -> Iterator[None]:
 
 def _snapshots(w: Inputs) -> Iterator[None]:
     """As many as a directory may have, at the greatest depth."""
-    create = {"ino": w.bottom, "cred": CRED}
-    made = w.root.all(("create_snapshot", create | {"name": w.name()}) for _ in range(min(w.links, DIRECTORY_MAX) - 1))
+    made = w.root.all(("create_snapshot", {"ino": w.bottom, "name": w.name()}) for _ in range(min(w.links, DIRECTORY_MAX) - 1))
     yield
     made.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
     w.tenant.do("list_snapshots", ino=w.bottom)
