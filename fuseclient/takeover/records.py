@@ -1,8 +1,8 @@
 """The takeover records of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
 
-    requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
-    writes.py     written data that is not committed                  here         open files and locks
-    notes.py      what other parts leave for the successor            tree.py      junctions, and the volumes of inodes
+    requests.py   outcomes of the kernel's unanswered requests        changes.py     the session, and its unanswered changes
+    writes.py     written data that is not committed                  here           open files and locks
+    notes.py      what other parts leave for the successor            tree_notes.py  junctions, and the volumes of inodes
 
 The invariants are T1 to T7 in docs/internals/invariants.md.
 """
@@ -25,6 +25,7 @@ from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.notes import Notes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Section, Slots
+from keelfs.fuseclient.takeover.tree_notes import TreeNotes
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
 RECORDS_FILE: Final = "records"
@@ -174,6 +175,7 @@ class TakeoverRecords:
             for record in found:
                 if record.kind in loaders:
                     loaders[record.kind](record)
+            self.tree = TreeNotes(self.notes)
             self.top = self._volume(first, "", [record for record in found if record.kind not in loaders])
             for name, value in self.notes.take(kinds.SECTION_NOTE).items():
                 found = sections.pop(number := int(value), [])

@@ -14,15 +14,11 @@ from typing import Final
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr
-from keelfs.client.junctions.homes import BITMAP_BYTES
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
-from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 
 _RETRY_S: Final = 5.0
-_NUMBER_BYTES: Final = 8
 
 _log = get_logger(__name__)
 
@@ -65,17 +61,14 @@ class RecordedTree(TreeLog):
     # --- TreeLog
 
     def restore(self, volumes: AttachedVolumes) -> None:
-        self._volumes, notes = volumes, self._records.notes
-        for value in notes.take(kinds.JUNCTION_NOTE).values():
-            above, shown, attr = value.split(b"/", 2)
-            junction = Junction(Attr(attr), volumes.named(above.decode()))
-            volumes.junctions[junction.attr.ino] = junction
+        self._volumes, notes = volumes, self._records.tree
+        for above, shown, attr in notes.junctions:
+            junction = volumes.junctions[attr.ino] = Junction(attr, volumes.named(above))
             if shown:
-                junction.volume = volumes.named(shown.decode())
+                junction.volume = volumes.named(shown)
                 junction.volume.junction = junction
-        for name, bitmap in notes.take(kinds.HOMES_NOTE).items():
-            home = volumes.named(name[_NUMBER_BYTES:].decode())
-            volumes.homes.restore(home, int.from_bytes(name[:_NUMBER_BYTES]), int.from_bytes(bitmap))
+        for (name, number), bitmap in notes.homes.items():
+            volumes.homes.restore(volumes.named(name), number, bitmap)
 
     def of_volume(self, name: str) -> RecordedVolume:
         if name not in self._attached:
@@ -92,16 +85,11 @@ class RecordedTree(TreeLog):
         self._attached[name].begin_serving()
 
     def junction(self, ino: int, junction: Junction | None) -> None:
-        value = None
-        if junction is not None:
-            shown = junction.bound
-            value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
         self._records.slots.raise_format()
-        self._records.notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
+        self._records.tree.set_junction(ino, junction)
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
-        name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.name.encode()
-        self._records.notes.set(name, bitmap.to_bytes(BITMAP_BYTES))
+        self._records.tree.set_homes(volume.name, number, bitmap)
 
     # --- the sessions of earlier workers
 

@@ -29,7 +29,6 @@ from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
@@ -142,13 +141,13 @@ class Worker:
         async def attempt(found: VolumeUrl) -> MetaClient:
             if found != url:
                 self.records.slots.raise_format()
-                self.records.notes.set(kinds.URL_NOTE, f"{found.volume}/".encode() + found.subdir)
+                self.records.tree.set_url(found.volume, found.subdir)
             top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
             self.tree = RecordedTree(self.records, top, is_proven=self.is_proven)
             return await top.connect(found, name, **options)
 
-        volume, _, subdir = self.records.notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
-        return await following(replace(url, volume=volume.decode(), subdir=subdir) if volume else url, attempt)
+        volume, subdir = self.records.tree.url
+        return await following(replace(url, volume=volume, subdir=subdir) if volume else url, attempt)
 
     async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""

@@ -1,0 +1,46 @@
+"""The notes about junctions and the volumes below them. kinds.py has their layouts."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from keelfs.client.attr import Attr
+from keelfs.client.junctions.homes import BITMAP_BYTES
+from keelfs.client.junctions.volumes import Junction
+from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.notes import Notes
+
+_NUMBER_BYTES: Final = 8
+_BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
+
+
+class TreeNotes:
+    """`url` and `junctions` are those of earlier workers."""
+
+    def __init__(self, notes: Notes) -> None:
+        """Raises ValueError and struct.error."""
+        self._notes = notes
+        volume, _, subdir = notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
+        self.url = volume.decode(), subdir
+        parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
+        self.junctions = [(above.decode(), shown.decode(), Attr(attr)) for above, shown, attr in parts]
+        #: The bitmaps by volume and number.
+        self.homes = {
+            (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
+            for name, value in notes.take(kinds.HOMES_NOTE).items()
+        }
+
+    def set_url(self, volume: str, subdir: bytes) -> None:
+        self._notes.set(kinds.URL_NOTE, f"{volume}/".encode() + subdir)
+
+    def set_junction(self, ino: int, junction: Junction | None) -> None:
+        value = None
+        if junction is not None:
+            shown = junction.bound
+            value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
+        self._notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
+
+    def set_homes(self, volume: str, number: int, bitmap: int) -> None:
+        name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.encode()
+        self._notes.set(name, bitmap.to_bytes(BITMAP_BYTES))
