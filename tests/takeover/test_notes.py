@@ -5,11 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr
+from keelfs.client.junctions.routing import Junctions
+from keelfs.client.junctions.volumes import Junction, Volume
+from keelfs.client.operations import Caller
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import TakeoverRecords, open_records
+from keelfs.fuseclient.takeover.tree import RecordedTree
+from keelfs.fuseclient.takeover.volume import RecordedVolume
+from keelfs.protos.attr_layout import ATTR, ATTR_BYTES
 
 Reopen = Callable[[], TakeoverRecords]
 
@@ -42,3 +51,28 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
 def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: bytes) -> None:
     reopen().notes.set(name, value)
     assert reopen().top.changes.loss_slot is not None
+
+
+def tree_of(records: TakeoverRecords) -> RecordedTree:
+    return RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True)
+
+
+def attr_of(ino: int, parent: int = 0) -> Attr:
+    return Attr(ATTR.pack(*Attr(bytes(ATTR_BYTES)).fields._replace(ino=ino, parent=parent)))
+
+
+async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
+    reopen: Reopen, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RecordedTree, "begin_serving", MagicMock())
+    tree, outer = tree_of(reopen()), Volume("outer")
+    outer.junction = Junction(attr_of(5), Volume("top"), outer)
+    tree.junction(5, outer.junction)
+    tree.junction(101, Junction(attr_of(101, parent=100), outer))
+    top, client = MagicMock(), MagicMock(has_ended=False, close=AsyncMock())
+    top.meta.url.volume, client.files.root, client.files.check_lease = "top", 100, lambda: None
+    top.operations.attributes.getattr = client.operations.attributes.getattr = lambda ino, _: attr_of(ino)
+    junctions = Junctions(top, AsyncMock(return_value=client), tree_of(reopen()))
+    found = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
+    await junctions.volumes.close()
+    assert found == attr_of(5)

@@ -173,9 +173,13 @@ class Junctions:
 
     def _lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
         if name == b".." and (junction := self.volumes.junctions.get(parent)) is not None:
-            return self.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None)
+            return self._parent(junction)
         found = self._call("lookup", self._show_entry, parent, name, caller)
         return found if found is None or self.volumes.kernel is not None else self._looked_up(found)
+
+    async def _parent(self, junction: Junction) -> Attr:
+        await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
+        return await result_of(self.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
 
     async def _looked_up(self, answer: Attr | Awaitable[Attr | None], volume: Volume | None = None) -> Attr | None:
         """`volume`: whose answer it is, unless `_show_entry` has seen it."""
