@@ -6,7 +6,7 @@ never counted. Inode numbers here are the file system's own.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 
 class NodeTable:
@@ -18,6 +18,9 @@ class NodeTable:
 
     def __len__(self) -> int:
         return len(self._counts)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._counts)
 
     def __contains__(self, ino: int) -> bool:
         return ino in self._counts or ino == self.root

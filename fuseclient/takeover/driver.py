@@ -74,6 +74,7 @@ class RecordingDriver(KernelDriver):
         """Call this before `serve`. `continues`: an earlier worker has served the connection."""
         self._begin(agreed)
         self._port.caches_listings = False  # a successor does not know the open directories, so it could not drop them
+        self._tree.referenced = self._port.nodes
         self._continues = continues
         if not continues:
             return

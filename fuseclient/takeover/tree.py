@@ -7,17 +7,19 @@ own calls wait for that. So a Raft group that is away does not stop the other vo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
+from keelfs.client.junctions.homes import range_of
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 
+HOMES_MAX: Final = 1 << 17  # bitmaps in the records: 34 MiB
 _RETRY_S: Final = 5.0
 
 _log = get_logger(__name__)
@@ -28,6 +30,7 @@ class RecordedTree(TreeLog):
 
     def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
         self.top = top
+        self.referenced: Iterable[int] = ()  # the kernel's inodes, as far as this worker knows
         self._is_proven = is_proven
         self._records = records
         self._attached = {name: self._volume(name, continues=True) for name in records.attached}
@@ -90,6 +93,17 @@ class RecordedTree(TreeLog):
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
         self._records.tree.set_homes(volume.name, number, bitmap)
+        if len(self._records.tree.homes) > HOMES_MAX:
+            self._drop_homes()
+
+    def _drop_homes(self) -> None:
+        """Only a successor misses them. The newer half stays: answers on their way to the kernel are not counted yet."""
+        notes = self._records.tree
+        opened = {range_of(handle.ino) for handle in self._records.handles.values()}
+        referenced = set(map(range_of, self.referenced))
+        older = sorted(list(notes.homes)[: HOMES_MAX // 2], key=lambda key: (key[1] in opened, key[1] in referenced))
+        for name, number in older[: HOMES_MAX // 8]:
+            notes.set_homes(name, number, 0)
 
     # --- the sessions of earlier workers
 

@@ -25,7 +25,7 @@ class TreeNotes:
         self.url = volume.decode(), subdir
         parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
         self.junctions = [(above.decode(), shown.decode(), Attr(attr)) for above, shown, attr in parts]
-        #: The bitmaps by volume and number.
+        #: The bitmaps by volume and number, least recently shown first.
         self.homes = {
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
             for name, value in notes.take(kinds.HOMES_NOTE).items()
@@ -42,5 +42,9 @@ class TreeNotes:
         self._notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
 
     def set_homes(self, volume: str, number: int, bitmap: int) -> None:
-        name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.encode()
-        self._notes.set(name, bitmap.to_bytes(BITMAP_BYTES))
+        """An empty bitmap removes the note."""
+        if self.homes.pop((volume, number), 0) != bitmap:
+            name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.encode()
+            self._notes.set(name, bitmap.to_bytes(BITMAP_BYTES) if bitmap else None)
+        if bitmap:
+            self.homes[volume, number] = bitmap

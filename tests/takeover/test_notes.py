@@ -12,8 +12,9 @@ import pytest
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import Junction, Volume
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
 from keelfs.client.operations import Caller
+from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import TakeoverRecords, open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
@@ -76,3 +77,20 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     found = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
     await junctions.volumes.close()
     assert found == attr_of(5)
+
+
+def test_the_notes_of_inodes_are_bounded_and_keep_those_in_use(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.fuseclient.takeover.tree.HOMES_MAX", 16)
+    opened, referenced, shown_again, *others = inodes = range(1024, 100 * 1024, 1024)
+    tree = tree_of(reopen())
+    tree.of_volume("v").records.opened(opened, 1, 1)
+    tree.referenced = nodes = NodeTable(1)
+    nodes.add(referenced)
+    first = AttachedVolumes(MagicMock(), AsyncMock(), tree)
+    for ino in (*inodes, shown_again):
+        first.homes.add(ino, first.named("v"))
+    assert all(first.homes.of(ino).name == "v" for ino in inodes)
+    second = AttachedVolumes(MagicMock(), AsyncMock(), tree_of(reopen()))
+    known = {ino for ino in inodes if second.homes.of(ino).name == "v"}
+    assert len(known) <= 16
+    assert known >= {opened, referenced, shown_again, others[-1]}

@@ -20,19 +20,23 @@ _LOW: Final = (1 << _SHIFT) - 1
 _LIVE: Final = (1 << INO_BITS) - 1
 
 
-class Homes(Generic[T]):
-    """`default` is the home of all other inodes. `on_change` gets what `restore` takes."""
+def range_of(ino: int) -> int:
+    """The number of an inode's bitmap."""
+    return (ino & _LIVE) >> _SHIFT
 
-    def __init__(self, default: T, on_change: Callable[[T, int, int], None]) -> None:
-        self._on_change = on_change
+
+class Homes(Generic[T]):
+    """`default` is the home of all other inodes. `on_add` gets what `restore` takes."""
+
+    def __init__(self, default: T, on_add: Callable[[T, int, int], None]) -> None:
+        self._on_add = on_add
         self._default = default
         self._bitmaps: dict[int, dict[T, int]] = {}
 
     def add(self, ino: int, home: T) -> None:
         bitmaps = self._bitmaps.setdefault(number := (ino & _LIVE) >> _SHIFT, {})
-        if not (bitmap := bitmaps.get(home, 0)) & (bit := 1 << (ino & _LOW)):
-            bitmaps[home] = bitmap | bit
-            self._on_change(home, number, bitmap | bit)
+        bitmap = bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
+        self._on_add(home, number, bitmap)
 
     def restore(self, home: T, number: int, bitmap: int) -> None:
         self._bitmaps.setdefault(number, {})[home] = bitmap

@@ -123,7 +123,7 @@ class TreeLog:
         """A junction is new, or shows another volume. None: it is gone."""
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
-        """A bitmap of Homes has a new bit."""
+        """An inode in this bitmap of Homes is shown, perhaps not for the first time."""
 
 
 class AttachedVolumes:
