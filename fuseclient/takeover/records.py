@@ -25,7 +25,7 @@ from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.notes import Notes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Section, Slots
-from keelfs.fuseclient.takeover.tree_notes import TreeNotes
+from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME, TreeNotes
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
 RECORDS_FILE: Final = "records"
@@ -158,8 +158,6 @@ class VolumeRecords:
 class TakeoverRecords:
     """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
 
-    were_lost = False  # earlier workers had records that this one could not use
-
     def __init__(self, slots: Slots) -> None:
         """Raises Damaged."""
         self.slots = slots
@@ -231,7 +229,7 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         draft.unlink(missing_ok=True)
         records = _read(draft)
         records.top.changes.note_loss()
-        records.were_lost = True
+        records.tree.set_loss(ANY_VOLUME, is_due=True)
         draft.replace(path)
     except OSError as error:
         raise ClientError(f"cannot use the takeover records {path}: {error.strerror}") from error

@@ -17,6 +17,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.junctions.homes import range_of
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
 from keelfs.fuseclient.takeover.records import TakeoverRecords
+from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 
 HOMES_MAX: Final = 1 << 17  # bitmaps in the records: 34 MiB
@@ -35,8 +36,6 @@ class RecordedTree(TreeLog):
         self._records = records
         self._attached = {name: self._volume(name, continues=True) for name in records.attached}
         self._volumes: AttachedVolumes | None = None  # a mount of a snapshot has none
-        self._was_open: set[str] = set()
-        self._unreported: set[str] = set()  # volumes with lost changes, whose records have ended before they were open
         self._resuming = BackgroundTasks()
 
     def __iter__(self) -> Iterator[RecordedVolume]:
@@ -57,7 +56,7 @@ class RecordedTree(TreeLog):
 
     def _ended(self, name: str, has_loss: bool) -> None:
         if has_loss and self._attached[name].continues:
-            self._unreported.add(name)
+            self._records.tree.set_loss(name, is_due=True)
         del self._attached[name]
         self._records.remove(name)
 
@@ -75,16 +74,15 @@ class RecordedTree(TreeLog):
 
     def of_volume(self, name: str) -> RecordedVolume:
         if name not in self._attached:
-            records = self._records.add(name)
-            # Lost records may have had changes of any volume.
-            if name in self._unreported or (self._records.were_lost and name not in self._was_open):
-                records.changes.note_loss()
+            self._records.add(name)
             self._attached[name] = self._volume(name, continues=False)
+        if self._records.tree.has_loss(name):
+            self._records.attached[name].changes.note_loss()
         return self._attached[name]
 
     def begin_serving(self, name: str) -> None:
-        self._was_open.add(name)
-        self._unreported.discard(name)
+        if self._records.tree.has_loss(name):
+            self._records.tree.set_loss(name, is_due=False)
         self._attached[name].begin_serving()
 
     def junction(self, ino: int, junction: Junction | None) -> None:
@@ -108,7 +106,8 @@ class RecordedTree(TreeLog):
     # --- the sessions of earlier workers
 
     def unsaved(self) -> list[str]:
-        return [*self._unreported, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
+        lost = (name for name, is_due in self._records.tree.losses.items() if is_due and name != ANY_VOLUME)
+        return [*lost, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
 
     def released(self, volume: Volume, ino: int, fh: int) -> None:
         if volume.name in self._attached:

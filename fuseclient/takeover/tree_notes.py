@@ -11,6 +11,7 @@ from keelfs.client.junctions.volumes import Junction
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.notes import Notes
 
+ANY_VOLUME: Final = ""  # lost records may have had changes of each
 _NUMBER_BYTES: Final = 8
 _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 
@@ -30,6 +31,15 @@ class TreeNotes:
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
             for name, value in notes.take(kinds.HOMES_NOTE).items()
         }
+        self.losses = {name.decode(): bool(int(value)) for name, value in notes.take(kinds.LOSS_NOTE).items()}
+
+    def has_loss(self, volume: str) -> bool:
+        """Whether the volume must report lost changes when it opens."""
+        return self.losses.get(volume, ANY_VOLUME in self.losses)
+
+    def set_loss(self, volume: str, *, is_due: bool) -> None:
+        self.losses[volume] = is_due
+        self._notes.set(kinds.LOSS_NOTE + volume.encode(), b"%d" % is_due)
 
     def set_url(self, volume: str, subdir: bytes) -> None:
         self._notes.set(kinds.URL_NOTE, f"{volume}/".encode() + subdir)

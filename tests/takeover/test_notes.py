@@ -16,7 +16,7 @@ from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
 from keelfs.client.operations import Caller
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.records import TakeoverRecords, open_records
+from keelfs.fuseclient.takeover.records import RECORDS_FILE, TakeoverRecords, open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 from keelfs.protos.attr_layout import ATTR, ATTR_BYTES
@@ -94,3 +94,21 @@ def test_the_notes_of_inodes_are_bounded_and_keep_those_in_use(reopen: Reopen, m
     known = {ino for ino in inodes if second.homes.of(ino).name == "v"}
     assert len(known) <= 16
     assert known >= {opened, referenced, shown_again, others[-1]}
+
+
+@pytest.mark.parametrize("lost", ["records", "session"])
+async def test_a_loss_is_reported_once_after_a_second_crash(
+    reopen: Reopen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    monkeypatch.setattr(RecordedVolume, "begin_serving", MagicMock())
+    reopen().add("v").changes.note_loss()
+    if lost == "records":
+        (tmp_path / RECORDS_FILE).unlink()
+    await tree_of(reopen()).of_volume("v").close()
+    tree = tree_of(reopen())
+    assert tree.unsaved() == ([] if lost == "records" else ["v"])
+    changes = tree.of_volume("v").records.changes
+    assert changes.loss_slot is not None
+    tree.begin_serving("v")
+    changes.loss_reported()
+    assert tree_of(reopen()).of_volume("v").records.changes.loss_slot is None
