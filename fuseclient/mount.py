@@ -55,7 +55,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import SnapshotCalls
-from keelfs.client.squash import Squash, SquashedCalls
+from keelfs.client.squash import Squash
 from keelfs.client.statistics import endpoint
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.statistics.reports import Reporter, Statistics
@@ -229,7 +229,7 @@ async def _serve_parts(
     _warn_of_new_terms(meta)
     if worker is not None:
         await worker.recover(parts, files, config.buffer_bytes // 2)
-    operations: Operations = files if config.squash.who == "none" else SquashedCalls(files, config.squash)
+    operations = config.squash.wrap(files)
     if skips_opens:
         operations = SnapshotCalls(files, meta)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
@@ -264,8 +264,7 @@ def _with_attached(
             why = f"volume {meta.url.volume!r} has ACLs, and this mount enforces none; mount that volume by itself"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         await _require_outside(config, meta.settings)
-        squash = config.under(meta.terms).squash
-        return lambda files: files if squash.who == "none" else SquashedCalls(files, squash)
+        return config.under(meta.terms).squash.wrap
 
     log = None if config.worker is None else config.worker.tree
     return cross_junctions(config, top, parts, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt)

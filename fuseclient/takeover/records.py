@@ -161,8 +161,8 @@ class TakeoverRecords:
     def __init__(self, slots: Slots) -> None:
         """Raises Damaged."""
         self.slots = slots
-        self.space = WriteSpace()
         self.attached: dict[str, VolumeRecords] = {}
+        self.space = WriteSpace(self.attached)
         sections: dict[int, list[Record]] = {}
         for record in slots.load():
             sections.setdefault(record.section, []).append(record)
@@ -184,7 +184,6 @@ class TakeoverRecords:
             raise Damaged("some records belong to no volume")
 
     def _volume(self, section: Section, prefix: str, found: list[Record]) -> VolumeRecords:
-        self.space.volumes += 1
         return VolumeRecords(section, self.requests, self.space, prefix, found)
 
     @property
@@ -208,7 +207,6 @@ class TakeoverRecords:
             records.closed(fh)
         records.changes.loss_reported()
         self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
-        self.space.volumes -= 1
 
 
 def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sized
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -49,9 +49,9 @@ class RecordedWrite(NamedTuple):
 class WriteSpace:
     """The bytes that the writes of a mount's volumes take in the records."""
 
+    attached: Sized  # the volumes beside the mounted one
     limit: int = BYTES_MAX
     used: int = 0
-    volumes: int = 0
 
 
 class RecordedWrites:
@@ -123,7 +123,7 @@ class RecordedWrites:
         if self._storing is not None and not self._storing.done():
             return _ended(self._storing) if size and space.used > space.limit else None
         # Each volume has an equal share.
-        if 2 * min(space.used, self._fresh_bytes * space.volumes) > space.limit and self.store is not None:
+        if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
             self._storing = asyncio.get_running_loop().create_task(self.store())
         return None

@@ -22,7 +22,16 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.filesystem import FileSystem
-from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, AttrChanges, Caller, Opened, OperationsWrapper, member
+from keelfs.client.operations import (
+    FATTR_KILL_SUIDGID,
+    FATTR_SIZE,
+    AttrChanges,
+    Caller,
+    Opened,
+    Operations,
+    OperationsWrapper,
+    member,
+)
 from keelfs.protos import meta_pb2 as pb
 
 NOBODY: Final = 65534
@@ -42,6 +51,9 @@ class Squash(NamedTuple):
 
     def maps(self, caller: Caller) -> bool:
         return self.who == "all" or (self.who == "root" and caller.uid == 0)
+
+    def wrap(self, files: FileSystem) -> Operations:
+        return files if self.who == "none" else SquashedCalls(files, self)
 
     @property
     def anon(self) -> Caller:
