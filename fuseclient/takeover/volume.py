@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
 from keelfs.base.errors import FsError
 from keelfs.client.junctions.log import VolumeLog
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.records import VolumeRecords
@@ -49,7 +49,7 @@ class RecordedVolume(VolumeLog):
     def has_unsaved(self) -> bool:
         return bool(self.records.changes.sent or self.records.changes.unsent or self.records.writes.files)
 
-    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+    async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
         """Resumes the session of an earlier worker, if there is one."""
         self._session = self._session or WorkerSession(self.records, url, name, **options, is_on_trial=self._is_on_trial)
         await self._session.attach()

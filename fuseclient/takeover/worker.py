@@ -17,13 +17,13 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.client.operations import Operations
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
@@ -135,7 +135,7 @@ class Worker:
                 exit_after(self._channel, error)
             raise
 
-    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+    async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
         """Like `MetaClient.connect`, but resumes the session of an earlier worker, and follows junctions as that one did."""
 
         async def attempt(found: VolumeUrl) -> MetaClient:

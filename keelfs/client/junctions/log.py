@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 
 if TYPE_CHECKING:
     from keelfs.client.data.data_path import StoreDataPath
@@ -22,7 +22,7 @@ class VolumeLog:
     write_log: Callable[[int], WriteLog] | None = None
     _meta: MetaClient | None = None
 
-    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+    async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
         """As `MetaClient.connect`."""
         self._meta = await MetaClient.connect(url, name, **options)
         return self._meta

@@ -20,7 +20,7 @@ import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Protocol, Self
+from typing import Protocol, Self, TypedDict, Unpack
 
 from keelfs.base.clock import Clock, LoopClock
 from keelfs.base.errors import FsError
@@ -74,6 +74,19 @@ class LeaseRouter(Protocol):
     def session_ended(self, error: FsError) -> None: ...
     def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None: ...
     def cancelled(self, answer: asyncio.Future[pb.Response]) -> bool: ...
+
+
+class ConnectOptions(TypedDict):
+    """What the sessions of one client have in common."""
+
+    access: Access
+    options: pb.Attach
+    router: Callable[[MetaClient], LeaseRouter] | None
+    node: str
+
+
+class Connect(Protocol):
+    async def __call__(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient: ...
 
 
 class MetaClient:
@@ -161,11 +174,9 @@ class MetaClient:
         await client.connector.start()
         return client
 
-    async def connect_beside(
-        self, volume: str, others: Iterable[Address], connect: Callable[..., Awaitable[MetaClient]]
-    ) -> MetaClient:
+    async def connect_beside(self, volume: str, others: Iterable[Address], connect: Connect) -> MetaClient:
         """Attach to another volume of the cluster, with the same options. `others`: nodes of other Raft groups, in case this
-        one is down. `connect` is called like `MetaClient.connect`. Raises ClientError."""
+        one is down. Raises ClientError."""
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
         node = dialer.placement.wish
