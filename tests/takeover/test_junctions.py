@@ -35,7 +35,7 @@ _numbers = itertools.count()
 
 def attach(cluster: Cluster, below: str = "", *options: object) -> str:
     """Attach a new volume at a directory of its name, and return that."""
-    name = f"v{next(_numbers)}"
+    name = f"v{os.urandom(4).hex()}"  # not a counter: modules that import this one get a second copy of it
     cluster.keelfs("format", cluster.url_of(name), "--store", f"{cluster.store}{name}", "--group", 2, *options)
     cluster.keelfs("volume", "attach", name, f"{cluster.url}/{Path(below, name)}")
     return name
