@@ -1,8 +1,8 @@
 """The takeover records of a mount: what a worker knows, and its successor cannot learn from the kernel or the servers.
 
-    requests.py   outcomes of the kernel's unanswered requests        changes.py   the session, and its unanswered changes
-    writes.py     written data that is not committed                  here         open files and locks
-    notes.py      what other parts leave for the successor            tree.py      junctions, and the volumes of inodes
+    requests.py   outcomes of the kernel's unanswered requests        changes.py     the session, and its unanswered changes
+    writes.py     written data that is not committed                  here           open files and locks
+    notes.py      what other parts leave for the successor            tree_notes.py  junctions, and the volumes of inodes
 
 The invariants are T1 to T7 in docs/internals/invariants.md.
 """
@@ -25,6 +25,7 @@ from keelfs.fuseclient.takeover.changes import RecordedChanges
 from keelfs.fuseclient.takeover.notes import Notes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Section, Slots
+from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME, TreeNotes
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
 RECORDS_FILE: Final = "records"
@@ -157,13 +158,11 @@ class VolumeRecords:
 class TakeoverRecords:
     """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
 
-    were_lost = False  # earlier workers had records that this one could not use
-
     def __init__(self, slots: Slots) -> None:
         """Raises Damaged."""
         self.slots = slots
-        self.space = WriteSpace()
         self.attached: dict[str, VolumeRecords] = {}
+        self.space = WriteSpace(self.attached)
         sections: dict[int, list[Record]] = {}
         for record in slots.load():
             sections.setdefault(record.section, []).append(record)
@@ -174,6 +173,7 @@ class TakeoverRecords:
             for record in found:
                 if record.kind in loaders:
                     loaders[record.kind](record)
+            self.tree = TreeNotes(self.notes)
             self.top = self._volume(first, "", [record for record in found if record.kind not in loaders])
             for name, value in self.notes.take(kinds.SECTION_NOTE).items():
                 found = sections.pop(number := int(value), [])
@@ -184,7 +184,6 @@ class TakeoverRecords:
             raise Damaged("some records belong to no volume")
 
     def _volume(self, section: Section, prefix: str, found: list[Record]) -> VolumeRecords:
-        self.space.volumes += 1
         return VolumeRecords(section, self.requests, self.space, prefix, found)
 
     @property
@@ -208,7 +207,6 @@ class TakeoverRecords:
             records.closed(fh)
         records.changes.loss_reported()
         self.notes.set(kinds.SECTION_NOTE + name.encode(), None)
-        self.space.volumes -= 1
 
 
 def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
@@ -229,7 +227,7 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         draft.unlink(missing_ok=True)
         records = _read(draft)
         records.top.changes.note_loss()
-        records.were_lost = True
+        records.tree.set_loss(ANY_VOLUME, is_due=True)
         draft.replace(path)
     except OSError as error:
         raise ClientError(f"cannot use the takeover records {path}: {error.strerror}") from error

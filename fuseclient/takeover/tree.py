@@ -7,22 +7,21 @@ own calls wait for that. So a Raft group that is away does not stop the other vo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr
-from keelfs.client.junctions.homes import BITMAP_BYTES
+from keelfs.client.junctions.homes import range_of
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
-from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import TakeoverRecords
+from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 
+HOMES_MAX: Final = 1 << 17  # bitmaps in the records: 34 MiB
 _RETRY_S: Final = 5.0
-_NUMBER_BYTES: Final = 8
 
 _log = get_logger(__name__)
 
@@ -32,12 +31,11 @@ class RecordedTree(TreeLog):
 
     def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
         self.top = top
+        self.referenced: Iterable[int] = ()  # the kernel's inodes, as far as this worker knows
         self._is_proven = is_proven
         self._records = records
         self._attached = {name: self._volume(name, continues=True) for name in records.attached}
         self._volumes: AttachedVolumes | None = None  # a mount of a snapshot has none
-        self._was_open: set[str] = set()
-        self._unreported: set[str] = set()  # volumes with lost changes, whose records have ended before they were open
         self._resuming = BackgroundTasks()
 
     def __iter__(self) -> Iterator[RecordedVolume]:
@@ -58,55 +56,58 @@ class RecordedTree(TreeLog):
 
     def _ended(self, name: str, has_loss: bool) -> None:
         if has_loss and self._attached[name].continues:
-            self._unreported.add(name)
+            self._records.tree.set_loss(name, is_due=True)
         del self._attached[name]
         self._records.remove(name)
 
     # --- TreeLog
 
     def restore(self, volumes: AttachedVolumes) -> None:
-        self._volumes, notes = volumes, self._records.notes
-        for value in notes.take(kinds.JUNCTION_NOTE).values():
-            above, shown, attr = value.split(b"/", 2)
-            junction = Junction(Attr(attr), volumes.named(above.decode()))
-            volumes.junctions[junction.attr.ino] = junction
+        self._volumes, notes = volumes, self._records.tree
+        for above, shown, attr in notes.junctions:
+            junction = volumes.junctions[attr.ino] = Junction(attr, volumes.named(above))
             if shown:
-                junction.volume = volumes.named(shown.decode())
+                junction.volume = volumes.named(shown)
                 junction.volume.junction = junction
-        for name, bitmap in notes.take(kinds.HOMES_NOTE).items():
-            home = volumes.named(name[_NUMBER_BYTES:].decode())
-            volumes.homes.restore(home, int.from_bytes(name[:_NUMBER_BYTES]), int.from_bytes(bitmap))
+        for (name, number), bitmap in notes.homes.items():
+            volumes.homes.restore(volumes.named(name), number, bitmap)
 
     def of_volume(self, name: str) -> RecordedVolume:
         if name not in self._attached:
-            records = self._records.add(name)
-            # Lost records may have had changes of any volume.
-            if name in self._unreported or (self._records.were_lost and name not in self._was_open):
-                records.changes.note_loss()
+            self._records.add(name)
             self._attached[name] = self._volume(name, continues=False)
+        if self._records.tree.has_loss(name):
+            self._records.attached[name].changes.note_loss()
         return self._attached[name]
 
     def begin_serving(self, name: str) -> None:
-        self._was_open.add(name)
-        self._unreported.discard(name)
+        if self._records.tree.has_loss(name):
+            self._records.tree.set_loss(name, is_due=False)
         self._attached[name].begin_serving()
 
     def junction(self, ino: int, junction: Junction | None) -> None:
-        value = None
-        if junction is not None:
-            shown = junction.bound
-            value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
         self._records.slots.raise_format()
-        self._records.notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
+        self._records.tree.set_junction(ino, junction)
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
-        name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.name.encode()
-        self._records.notes.set(name, bitmap.to_bytes(BITMAP_BYTES))
+        self._records.tree.set_homes(volume.name, number, bitmap)
+        if len(self._records.tree.homes) > HOMES_MAX:
+            self._drop_homes()
+
+    def _drop_homes(self) -> None:
+        """Only a successor misses them. The newer half stays: answers on their way to the kernel are not counted yet."""
+        notes = self._records.tree
+        opened = {range_of(handle.ino) for handle in self._records.handles.values()}
+        referenced = set(map(range_of, self.referenced))
+        older = sorted(list(notes.homes)[: HOMES_MAX // 2], key=lambda key: (key[1] in opened, key[1] in referenced))
+        for name, number in older[: HOMES_MAX // 8]:
+            notes.set_homes(name, number, 0)
 
     # --- the sessions of earlier workers
 
     def unsaved(self) -> list[str]:
-        return [*self._unreported, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
+        lost = (name for name, is_due in self._records.tree.losses.items() if is_due and name != ANY_VOLUME)
+        return [*lost, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
 
     def released(self, volume: Volume, ino: int, fh: int) -> None:
         if volume.name in self._attached:

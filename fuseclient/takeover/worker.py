@@ -17,19 +17,18 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.client.operations import Operations
-from keelfs.client.session.meta_client import MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.statistics.meter import RequestMeter
 from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, Saved
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
@@ -136,19 +135,19 @@ class Worker:
                 exit_after(self._channel, error)
             raise
 
-    async def connect(self, url: VolumeUrl, name: str, **options: Any) -> MetaClient:
+    async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
         """Like `MetaClient.connect`, but resumes the session of an earlier worker, and follows junctions as that one did."""
 
         async def attempt(found: VolumeUrl) -> MetaClient:
             if found != url:
                 self.records.slots.raise_format()
-                self.records.notes.set(kinds.URL_NOTE, f"{found.volume}/".encode() + found.subdir)
+                self.records.tree.set_url(found.volume, found.subdir)
             top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
             self.tree = RecordedTree(self.records, top, is_proven=self.is_proven)
             return await top.connect(found, name, **options)
 
-        volume, _, subdir = self.records.notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
-        return await following(replace(url, volume=volume.decode(), subdir=subdir) if volume else url, attempt)
+        volume, subdir = self.records.tree.url
+        return await following(replace(url, volume=volume, subdir=subdir) if volume else url, attempt)
 
     async def recover(self, parts: DataParts, files: FileSystem, dirty_bytes_max: int) -> None:
         """Connect the mounted volume's file system to the records, and give it the state of earlier workers."""

@@ -1,0 +1,114 @@
+"""The notes about junctions, as a successor finds them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from keelfs.base.tasks import result_of
+from keelfs.client.attr import Attr
+from keelfs.client.junctions.routing import Junctions
+from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
+from keelfs.client.operations import Caller
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.takeover import kinds
+from keelfs.fuseclient.takeover.records import RECORDS_FILE, TakeoverRecords, open_records
+from keelfs.fuseclient.takeover.tree import RecordedTree
+from keelfs.fuseclient.takeover.volume import RecordedVolume
+from keelfs.protos.attr_layout import ATTR, ATTR_BYTES
+
+Reopen = Callable[[], TakeoverRecords]
+
+
+@pytest.fixture
+def reopen(tmp_path: Path) -> Iterator[Reopen]:
+    """Each call returns the records of the next worker."""
+
+    def records() -> TakeoverRecords:
+        found = open_records(tmp_path, continues=True)
+        stack.callback(found.slots.close)
+        return found
+
+    open_records(tmp_path, continues=False).slots.close()
+    with ExitStack() as stack:
+        yield records
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        (kinds.JUNCTION_NOTE, b"a"),
+        (kinds.JUNCTION_NOTE, b"a/b/short"),
+        (kinds.HOMES_NOTE + b"\xff" * 9, bytes(128)),
+        (kinds.HOMES_NOTE + b"v" * 9, b"x" * 129),
+        (kinds.URL_NOTE, b"\xff/"),
+    ],
+    ids=["junction", "attributes", "home", "bitmap", "url"],
+)
+def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: bytes) -> None:
+    reopen().notes.set(name, value)
+    assert reopen().top.changes.loss_slot is not None
+
+
+def tree_of(records: TakeoverRecords) -> RecordedTree:
+    return RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True)
+
+
+def attr_of(ino: int, parent: int = 0) -> Attr:
+    return Attr(ATTR.pack(*Attr(bytes(ATTR_BYTES)).fields._replace(ino=ino, parent=parent)))
+
+
+async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
+    reopen: Reopen, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RecordedTree, "begin_serving", MagicMock())
+    tree, outer = tree_of(reopen()), Volume("outer")
+    outer.junction = Junction(attr_of(5), Volume("top"), outer)
+    tree.junction(5, outer.junction)
+    tree.junction(101, Junction(attr_of(101, parent=100), outer))
+    top, client = MagicMock(), MagicMock(has_ended=False, close=AsyncMock())
+    top.meta.url.volume, client.files.root, client.files.check_lease = "top", 100, lambda: None
+    top.operations.attributes.getattr = client.operations.attributes.getattr = lambda ino, _: attr_of(ino)
+    junctions = Junctions(top, AsyncMock(return_value=client), tree_of(reopen()))
+    found = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
+    await junctions.volumes.close()
+    assert found == attr_of(5)
+
+
+def test_the_notes_of_inodes_are_bounded_and_keep_those_in_use(reopen: Reopen, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.fuseclient.takeover.tree.HOMES_MAX", 16)
+    opened, referenced, shown_again, *others = inodes = range(1024, 100 * 1024, 1024)
+    tree = tree_of(reopen())
+    tree.of_volume("v").records.opened(opened, 1, 1)
+    tree.referenced = nodes = NodeTable(1)
+    nodes.add(referenced)
+    first = AttachedVolumes(MagicMock(), AsyncMock(), tree)
+    for ino in (*inodes, shown_again):
+        first.homes.add(ino, first.named("v"))
+    assert all(first.homes.of(ino).name == "v" for ino in inodes)
+    second = AttachedVolumes(MagicMock(), AsyncMock(), tree_of(reopen()))
+    known = {ino for ino in inodes if second.homes.of(ino).name == "v"}
+    assert len(known) <= 16
+    assert known >= {opened, referenced, shown_again, others[-1]}
+
+
+@pytest.mark.parametrize("lost", ["records", "session"])
+async def test_a_loss_is_reported_once_after_a_second_crash(
+    reopen: Reopen, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
+) -> None:
+    monkeypatch.setattr(RecordedVolume, "begin_serving", MagicMock())
+    reopen().add("v").changes.note_loss()
+    if lost == "records":
+        (tmp_path / RECORDS_FILE).unlink()
+    await tree_of(reopen()).of_volume("v").close()
+    tree = tree_of(reopen())
+    assert tree.unsaved() == ([] if lost == "records" else ["v"])
+    changes = tree.of_volume("v").records.changes
+    assert changes.loss_slot is not None
+    tree.begin_serving("v")
+    changes.loss_reported()
+    assert tree_of(reopen()).of_volume("v").records.changes.loss_slot is None
