@@ -84,6 +84,8 @@ _log = get_logger(__name__)
 #: How long the event loop may keep the interpreter lock from a thread that has finished a sync. Python's default, 5 ms, is
 #: several syncs.
 SWITCH_INTERVAL_S: Final = 0.0005
+#: Python's middle generation must stay small: with the objects of thousands of mounts, it stopped the node for 0.4 s.
+GC_THRESHOLDS: Final = (20_000, 1, 370)
 
 
 def _explain(error: Exception, config: ServerConfig) -> ServerError:
@@ -481,6 +483,6 @@ async def run_server(
 def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext) -> int:
     """Run a server in this process, which must do nothing else. Raises ServerError."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.set_threshold(20_000, 20, 50)
+    gc.set_threshold(*GC_THRESHOLDS)
     with WATCHDOG.watching():
         return uvloop.run(run_server(config, ready, metrics))

@@ -7,7 +7,8 @@
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
 - After a failover, thousands of clients queue at the new leader. Giving up, or trying other nodes, would only make more work.
-  So the waits grow by SESSION_S for each session of the cluster.
+  So the waits grow by SESSION_S for each session of the cluster. They grow twice as much on a connection that is open
+  already: the TLS handshakes of thousands who give up would take the CPU time that their attaches are waiting for.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
@@ -236,14 +237,17 @@ class Dialer:
         if self._lost is not None and (standby := self.standby.address) in ranked:
             ranked.sort(key=lambda address: address != standby)
         order = [address for address in (*ranked, *self.placement.guessed(self._endpoints.all)) if address != avoid]
-        stagger_s = (self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s) + self.crowd_s
+        base_s = self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s
         turn = Round([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[Found], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
         try:
             while turn or attempts:
                 if turn:
-                    attempt = self._attempt(address := turn.next(), attach, self._attach_s, last)
+                    address = turn.next()
+                    is_connected = last is not None or (attach.any_node and address == self.standby.address)
+                    stagger_s = base_s + self.crowd_s * (2 if is_connected else 1)
+                    attempt = self._attempt(address, attach, self._attach_s, last)
                     attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
                 found = await self._outcome(attempts, turn, failures, avoid, stagger_s)
                 if found is not None:

@@ -1,0 +1,42 @@
+"""Causes of long pauses that `bench.sessions` has found."""
+
+from __future__ import annotations
+
+import gc
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from keelfs.client.session.dialer import Dialer
+from keelfs.client.session.placement import AUTO, Placement
+from keelfs.client.session.standby import Standby
+from keelfs.client.session.timeouts import Timeouts
+from keelfs.client.volume_url import parse_address
+from keelfs.metaserver.server import GC_THRESHOLDS
+from keelfs.protos import meta_pb2 as pb
+
+
+def test_the_objects_of_new_mounts_do_not_pile_up_for_one_collection() -> None:
+    before, kept, young = gc.get_threshold(), [], []
+    gc.collect(1)
+    gc.set_threshold(*GC_THRESHOLDS)
+    try:
+        for _ in range(10):
+            kept += [[] for _ in range(20_000)]
+            young.append(len(gc.get_objects(0)) + len(gc.get_objects(1)))
+    finally:
+        gc.set_threshold(*before)
+    assert max(young) < 100_000
+
+
+@pytest.mark.parametrize(("connection", "wait_s"), [("none", 12), ("standby", 22), ("kept", 22)])
+async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(monkeypatch, connection: str, wait_s: int) -> None:
+    """A dead node's mounts need up to 15 s to attach. When they dialed after 12 s, they needed 33 s."""
+    node = parse_address("n1:7420")
+    placement = Placement(AUTO, session=1, nodes=(node,), leader=node, round_trips_s={node: 0.001})
+    dialer = Dialer([node], pb.Attach, Mock(token=None), Mock(), Timeouts(), placement)
+    dialer.learn([], 10_000)
+    monkeypatch.setattr(Standby, "address", node if connection == "standby" else None)
+    monkeypatch.setattr(dialer, "_outcome", outcome := AsyncMock())
+    await dialer._search(node, False, Mock() if connection == "kept" else None)
+    assert outcome.call_args.args[-1] == wait_s
