@@ -84,7 +84,8 @@ _log = get_logger(__name__)
 #: How long the event loop may keep the interpreter lock from a thread that has finished a sync. Python's default, 5 ms, is
 #: several syncs.
 SWITCH_INTERVAL_S: Final = 0.0005
-#: Python's middle generation must stay small: with the objects of thousands of mounts, it stopped the node for 0.4 s.
+#: Python's middle generation must stay small: with thousands of mounts, its collection stopped the node for 0.4 s.
+#: A full collection takes longer still, so only about one in a thousand is full.
 GC_THRESHOLDS: Final = (20_000, 1, 370)
 
 

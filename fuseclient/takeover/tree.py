@@ -95,7 +95,8 @@ class RecordedTree(TreeLog):
             self._drop_homes()
 
     def _drop_homes(self) -> None:
-        """Only a successor misses them. The newer half stays: answers on their way to the kernel are not counted yet."""
+        """Drop an eighth of the bitmaps from the records, unused ones first; this worker keeps its copies. The newer half
+        stays, because `referenced` lacks the inodes whose answers are still on their way."""
         notes = self._records.tree
         opened = {range_of(handle.ino) for handle in self._records.handles.values()}
         referenced = set(map(range_of, self.referenced))

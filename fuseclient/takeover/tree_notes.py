@@ -26,11 +26,12 @@ class TreeNotes:
         self.url = volume.decode(), subdir
         parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
         self.junctions = [(above.decode(), shown.decode(), Attr(attr)) for above, shown, attr in parts]
-        #: The bitmaps by volume and number, least recently shown first.
+        #: The bitmaps by volume and number, least recently shown first. Inherited ones are in the order of their last change.
         self.homes = {
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
             for name, value in notes.take(kinds.HOMES_NOTE).items()
         }
+        #: True: must report. False: has opened since, which overrides ANY_VOLUME. Absent: as ANY_VOLUME.
         self.losses = {name.decode(): bool(int(value)) for name, value in notes.take(kinds.LOSS_NOTE).items()}
 
     def has_loss(self, volume: str) -> bool:

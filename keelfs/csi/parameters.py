@@ -143,7 +143,7 @@ class VolumeAttributes(MountSettings):
 
     @property
     def attached(self) -> tuple[str, ...]:
-        return tuple(self.attached_volumes.replace(",", " ").split())
+        return tuple(sorted(set(self.attached_volumes.replace(",", " ").split())))
 
     @model_validator(mode="after")
     def _nested(self) -> Self:

@@ -29,6 +29,7 @@ class Caller:
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
     dashboard: Caller | None = None  # that makes the call for this visitor
     looks_only: bool = False  # a visitor's login allows no actions
+    own_limit: Grant | None = None  # of its token, in the token's own volume; below a junction, `limit` is another
 
     @property
     def name(self) -> str:

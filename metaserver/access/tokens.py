@@ -139,7 +139,7 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float,
     """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     token = parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer)
+    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, own_limit=token.limit)
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 

@@ -117,7 +117,7 @@ class LeaseTable:
         """A session that had expired is back. It has no leases, but may have changes that it made under them."""
         self._late.add(session)
 
-    def _is_back(self, session: int) -> None:
+    def _stop_awaiting(self, session: int) -> None:
         volume = self._awaited_in.pop(session)
         awaited = self._awaited[volume]
         del awaited[session]
@@ -411,6 +411,6 @@ class LeaseTable:
         else:
             recall.waiting += recall.later
         if what == EVERYTHING and session in self._awaited_in:
-            self._is_back(session)
+            self._stop_awaiting(session)
         for then in recall.waiting:
             then()

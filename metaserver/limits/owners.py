@@ -31,10 +31,10 @@ CERTIFICATE: Final = Owner()
 
 
 def owner_of(caller: Caller) -> Owner:
-    label = caller.identity.partition("/")[2]
-    if caller.limit is None or not label:
+    label, limit = caller.identity.partition("/")[2], caller.own_limit or caller.limit
+    if limit is None or not label:
         return CERTIFICATE
-    return Owner(caller.limit.volume.encode() + b"/" + caller.limit.path, label)
+    return Owner(limit.volume.encode() + b"/" + limit.path, label)
 
 
 def reserves(most: int) -> tuple[int, int]:

@@ -62,7 +62,7 @@ _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for wh
 #: After a failover, the mounts that wait for nothing attach again at this pace. A rush would delay those that do wait.
 _RETURNS_PER_S: Final = 32
 _RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
-_VOUCH_S: Final = 0.001  # for each mount here, the first return is so much later. All programs wait for step 2
+_VOUCH_S: Final = 0.001  # per mount: delays the first return, so that vouching gets the CPU. All programs wait for that
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
 _RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
 _FAILURES_LOGGED: Final = 10  # fewer are normal during an election

@@ -24,6 +24,7 @@ from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import tokens
 from keelfs.metaserver.access.guard import RULES
 from keelfs.metaserver.access.policy import Denied
+from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.session import permits
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
@@ -100,6 +101,12 @@ async def test_a_token_reaches_an_attached_volume_only_if_it_names_it_and_has_a_
         peer = await holder.attach(token, b"", volume="other")
         assert json.loads(peer.attached.grant_json)["mode"] == "read-only"
         assert "the token is for 'vol/team'" in await holder.refusal(token, b"")
+
+
+def test_a_token_has_one_share_in_all_its_volumes(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path, attached=["a"])
+    assert len({owner_of(tokens.verify(text, trusted, "", time.time(), volume=name)) for name in ("vol", "a")}) == 1
 
 
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:

@@ -23,6 +23,7 @@ import pytest
 
 import keelfs
 from keelfs.client.junctions import volumes
+from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster
 from tests.waiting import wait_for
 
@@ -326,7 +327,7 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
     site.attach("j")
     token = site.cluster.home / "bob.token"
     site.cluster.keelfs("grant", "add", "bob", site.url)
-    site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token)
+    assert "stops at 1 junction" in site.cluster.keelfs("token", "create", site.url, "--grant", "bob", "--out", token).stderr
     with keelfs.Volume(site.url, token_file=token) as volume:
         assert [one.name for one in volume.scandir("/")] == ["j"]
         assert errno_of(volume.listdir, "j") == errno.EACCES
@@ -337,6 +338,17 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
     (site.here / "j/f").touch()
     with keelfs.Volume(site.url, token_file=token) as volume:
         assert volume.listdir("j") == ["f"]
+
+
+@pytest.mark.soak
+def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site: Site) -> None:
+    shared, token = site.attach("shared"), site.cluster.home / "carol.token"
+    site.cluster.keelfs("grant", "add", "carol", site.url, "--cross-junctions")
+    private, certificate = site.attach("private"), make_client(site.cluster.plan.certs, "carol")
+    own = ("--tls-cert", certificate, "--tls-key", certificate.with_suffix(".key"))
+    made = site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)
+    assert f"volume {private} is left out" in made.stderr
+    assert site.json("token", "show", token)["attached"] == [shared]
 
 
 @pytest.mark.soak

@@ -39,17 +39,18 @@ class Stage:
         proxied: bool = False,
         raft_groups: int = 1,
         attached: bool = False,
+        is_pod: bool = False,
     ) -> None:
         """`takeover`: the first mount has a holder. `group`: the mounts ask for the same cache group. `proxied`: there are
         three voters and a learner, n4. That one serves the first mount, and n2 all other clients. `attached`: both
-        mounts are of another volume, and reach this one through a junction; with takeover, the first by a token, as a pod."""
+        mounts are of another volume, and reach this one through a junction. `is_pod`: the first does so with a token."""
         self.options = ("--cache-group", "pairs") if group else ()
         self._options = ("--state-dir", home / "one.state", *self.options) if takeover else self.options
         self._options += ("--passthrough", "1GiB")
         self.directory = directory
         self.cluster = Cluster(home, 4 if proxied else nodes, env=CREDENTIALS, learners=int(proxied), groups=raft_groups)
         self._junction = "inner" if attached else ""
-        self._is_pod = attached and takeover
+        self._is_pod = is_pod
         if proxied:
             self._options += ("--prefer-node", self.cluster.place("n4").listen)
             self.cluster.env["KEELFS_PREFER_NODE"] = self.cluster.place("n2").listen

@@ -227,9 +227,11 @@ def test_a_volume_moves_between_raft_groups_while_everything_is_in_use(home: Pat
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("takeover", [False, True], ids=["plain", "takeover"])
-def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool) -> None:
-    with Stage(home, takeover=takeover, raft_groups=2, attached=True) as stage:
+@pytest.mark.parametrize(
+    ("takeover", "is_pod"), [(False, False), (True, False), (True, True)], ids=["plain", "takeover", "pod"]
+)
+def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_pod: bool) -> None:
+    with Stage(home, takeover=takeover, raft_groups=2, attached=True, is_pod=is_pod) as stage:
         stage.start()
         in_use = use_all(stage)
         for event in (compression, another_raft_group, compaction_of_all, garbage_collection, another_store, deep_check):

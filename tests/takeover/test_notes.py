@@ -46,10 +46,12 @@ def reopen(tmp_path: Path) -> Iterator[Reopen]:
         (kinds.HOMES_NOTE + b"\xff" * 9, bytes(128)),
         (kinds.HOMES_NOTE + b"v" * 9, b"x" * 129),
         (kinds.URL_NOTE, b"\xff/"),
+        (kinds.LOSS_NOTE, b"x"),
     ],
-    ids=["junction", "attributes", "home", "bitmap", "url"],
+    ids=["junction", "attributes", "home", "bitmap", "url", "loss"],
 )
 def test_a_malformed_note_counts_as_damage(reopen: Reopen, name: bytes, value: bytes) -> None:
+    assert reopen().top.changes.loss_slot is None
     reopen().notes.set(name, value)
     assert reopen().top.changes.loss_slot is not None
 

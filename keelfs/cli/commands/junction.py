@@ -117,12 +117,19 @@ def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
     return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]
 
 
-def reached(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
+def reached(client: AdminClient, volume: str, path: bytes, *, skips_denied: bool = False) -> list[Attached]:
+    """`skips_denied`: leave out the volumes for which this client has no grant, instead of failing."""
     found, seen = own(client, volume, path), {volume}
     kept = []
     for one in found:  # it grows meanwhile
         if one.volume not in seen:
             seen.add(one.volume)
-            kept.append(one)
-            found += [Attached(f"{one.path}/{more.path}", more.volume) for more in own(client, one.volume, b"")]
+            try:
+                found += [Attached(f"{one.path}/{more.path}", more.volume) for more in own(client, one.volume, b"")]
+            except ClientError as error:
+                if not skips_denied or error.exit_code != ExitCode.DENIED:
+                    raise
+                say(f"warning: volume {one.volume} is left out: {error}")
+            else:
+                kept.append(one)
     return sorted(kept)

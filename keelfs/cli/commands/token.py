@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import tempfile
@@ -21,7 +22,7 @@ from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import Terms
-from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption, ServerArgument
+from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -48,7 +49,7 @@ def create(
     ] = "",
     out: Annotated[Path | None, typer.Option(metavar="FILE", help="Replace this file, instead of writing to stdout.")] = None,
     offline: Annotated[bool, typer.Option("--offline", help="Do not ask the server whether a grant covers the token.")] = False,
-    cross: CrossOption = False,
+    cross: Annotated[bool, typer.Option("--cross-junctions", help="Also cover each volume attached below the path.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
     """Sign a token with the key of this client. It never allows more than the grant does."""
@@ -59,7 +60,7 @@ def create(
         if offline:
             raise ClientError("only the servers know the junctions; leave out --offline", exit_code=ExitCode.USAGE)
         with asked(str(url), admin_at, target) as client:
-            attached = [one.volume for one in junction.reached(client, url.volume, path)]
+            attached = [one.volume for one in junction.reached(client, url.volume, path, skips_denied=True)]
     try:
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))
@@ -68,7 +69,7 @@ def create(
     except (CertificateError, Denied) as error:
         raise ClientError(str(error), exit_code=ExitCode.USAGE) from error
     token = tokens.parse(text)
-    if not offline and (why := _ask(token, target, server_admin_addresses(target, admin_at))):
+    if not offline and (why := _ask(token, target, server_admin_addresses(target, admin_at), cross=cross)):
         say(f"warning: {why}")
     if out is None:
         typer.echo(text)
@@ -139,8 +140,8 @@ def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
     return TlsFiles(str(files.ca), str(files.cert), str(files.key))
 
 
-def _ask(token: tokens.Token, target: str, addresses: Sequence[str]) -> str:
-    """Why the token would allow less than it says; empty if it would not."""
+def _ask(token: tokens.Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
+    """Why the token would allow less than it says; empty if it would not. Without `cross`, this also says where it stops."""
     try:
         with admin(addresses, timeout_s=_ASK_S, target=target) as client:
 
@@ -149,7 +150,11 @@ def _ask(token: tokens.Token, target: str, addresses: Sequence[str]) -> str:
 
             if token.issuer != token.limit.name and not any(one.role is Role.ADMIN for one in of(token.issuer)):
                 return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is none"
-            return _excess(token, of(token.limit.name))
+            live = of(token.limit.name)
+            if not cross:
+                with contextlib.suppress(ClientError):  # its directory need not exist yet
+                    junction.say_stops("the token", junction.own(client, token.limit.volume, token.limit.path))
+            return _excess(token, live)
     except ClientError as error:
         return f"the token was not compared with its grant (--offline skips this): {error}"
 
@@ -159,11 +164,11 @@ def _excess(token: tokens.Token, live: Sequence[Grant]) -> str:
     grant = covering_grant(live, limit.volume, limit.path)
     if grant is None:
         return f"{limit.name} has no grant for this directory, so the token cannot mount it; see `keelfs grant show`"
-    if lacking := [one for one in token.attached if covering_grant(live, one, b"") is None]:
-        return f"{limit.name} has no grant for the attached volume {lacking[0]}; use `keelfs grant add --cross-junctions`"
     both = grants.intersect(grant, limit)
     if both is None:
         return f"the token will be refused, because the grant of {limit.name} does not allow its users and groups"
+    if lacking := [one for one in token.attached if covering_grant(live, one, b"") is None]:
+        return f"{limit.name} has no grant for the attached volume {lacking[0]}; use `keelfs grant add --cross-junctions`"
     narrower = (
         (both.mode is not limit.mode, f"is {grant.mode}"),
         (limit.users and (both.users, both.groups) != (limit.users, limit.groups), "allows fewer users or groups"),

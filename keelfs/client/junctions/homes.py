@@ -34,7 +34,7 @@ class Homes(Generic[T]):
         self._bitmaps: dict[int, dict[T, int]] = {}
 
     def add(self, ino: int, home: T) -> None:
-        bitmaps = self._bitmaps.setdefault(number := (ino & _LIVE) >> _SHIFT, {})
+        bitmaps = self._bitmaps.setdefault(number := range_of(ino), {})
         bitmap = bitmaps[home] = bitmaps.get(home, 0) | 1 << (ino & _LOW)
         self._on_add(home, number, bitmap)
 
@@ -42,7 +42,7 @@ class Homes(Generic[T]):
         self._bitmaps.setdefault(number, {})[home] = bitmap
 
     def of(self, ino: int) -> T:
-        if bitmaps := self._bitmaps.get((ino & _LIVE) >> _SHIFT):
+        if bitmaps := self._bitmaps.get(range_of(ino)):
             for home, bits in bitmaps.items():
                 if bits >> (ino & _LOW) & 1:
                     return home
