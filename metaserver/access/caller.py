@@ -3,16 +3,41 @@
 from __future__ import annotations
 
 import ssl
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from keelfs.core.access.grant import NODE
+from keelfs.core.access.grant import ALL_VOLUMES, NODE
 
 if TYPE_CHECKING:
     import asyncio
 
+    from cryptography import x509
+
     from keelfs.core.access.grant import Grant
     from keelfs.tls.verified import Verified
+
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
+class Token:
+    """A token that was signed with the key of `chain[0]`, the certificate of `issuer`. Times are seconds since the epoch."""
+
+    issuer: str
+    label: str
+    limit: Grant  # its name says whose grants apply
+    starts_s: int
+    expires_s: int  # no later than the certificates
+    chain: tuple[x509.Certificate, ...]
+    attached: tuple[str, ...]  # names of volumes, or ALL_VOLUMES
+
+    @property
+    def identity(self) -> str:
+        return f"{self.limit.name}/{self.label}"
+
+    def limit_in(self, volume: str) -> Grant:
+        """In its own volume, a token never reaches beyond its directory."""
+        if volume != self.limit.volume and (volume in self.attached or ALL_VOLUMES in self.attached):
+            return replace(self.limit, volume=volume, path=b"")
+        return self.limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +54,7 @@ class Caller:
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
     dashboard: Caller | None = None  # that makes the call for this visitor
     looks_only: bool = False  # a visitor's login allows no actions
-    own_limit: Grant | None = None  # of its token, in the token's own volume; below a junction, `limit` is another
+    token: Token | None = None  # below a junction, `limit` is not the token's own
 
     @property
     def name(self) -> str:

@@ -16,10 +16,12 @@ from __future__ import annotations
 import base64
 import datetime
 import functools
+import hashlib
 import json
 import re
+import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import jwt
@@ -33,7 +35,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import Caller, Token
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.tls import verified
@@ -80,27 +82,8 @@ class _Opened(NamedTuple):
     chain: tuple[x509.Certificate, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Token:
-    """A token that was signed with the key of `chain[0]`, the certificate of `issuer`. Times are seconds since the epoch."""
-
-    issuer: str
-    label: str
-    limit: Grant  # its name says whose grants apply
-    starts_s: int
-    expires_s: int  # no later than the certificates
-    chain: tuple[x509.Certificate, ...]
-    attached: tuple[str, ...]  # names of volumes, or ALL_VOLUMES
-
-    @property
-    def identity(self) -> str:
-        return f"{self.limit.name}/{self.label}"
-
-    def limit_in(self, volume: str) -> Grant:
-        """In its own volume, a token never reaches beyond its directory."""
-        if volume != self.limit.volume and (volume in self.attached or ALL_VOLUMES in self.attached):
-            return replace(self.limit, volume=volume, path=b"")
-        return self.limit
+#: By the hash of their text, for as long as a caller has them. After a node's death, thousands are shown to the leader again.
+_IN_USE: Final = weakref.WeakValueDictionary[bytes, Token]()
 
 
 def create(
@@ -137,9 +120,10 @@ def parse(text: str) -> Token:
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> Caller:
     """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
-    token = parse(text)
+    digest = hashlib.sha256(text.encode()).digest()
+    token = _IN_USE[digest] = _IN_USE.get(digest) or parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, own_limit=token.limit)
+    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token)
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 

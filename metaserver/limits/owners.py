@@ -31,7 +31,7 @@ CERTIFICATE: Final = Owner()
 
 
 def owner_of(caller: Caller) -> Owner:
-    label, limit = caller.identity.partition("/")[2], caller.own_limit or caller.limit
+    label, limit = caller.identity.partition("/")[2], (caller.token or caller).limit
     if limit is None or not label:
         return CERTIFICATE
     return Owner(limit.volume.encode() + b"/" + limit.path, label)

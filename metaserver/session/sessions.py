@@ -154,7 +154,7 @@ class Sessions:
         self.sessions_max = sessions_max
         self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
-        self._proxied: set[int] = set()  # those whose stream comes through a proxy
+        self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
         self._is_needed = is_needed
         self._by_secret: dict[bytes, int] = {}  # by its random part
         self._opening: dict[bytes, asyncio.Future[None]] = {}
@@ -174,7 +174,7 @@ class Sessions:
             if record.dormant:
                 self.dormant.add(record)
                 continue
-            self._live[record.session] = LiveSession(record, now, awaited=True)
+            self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
             self._by_secret[lease_period.random_part(record.secret)] = record.session
             self._awaited += 1
         if not self._awaited:
@@ -195,7 +195,7 @@ class Sessions:
 
     def unproxied(self) -> list[LiveSession]:
         """The sessions that no proxy serves. It does not visit the others, of which there may be thousands."""
-        return [self._live[number] for number in self._live.keys() - self._proxied]
+        return list(self._unproxied.values())
 
     @property
     def is_crowd(self) -> bool:
@@ -362,7 +362,7 @@ class Sessions:
         record = self._record_of(number)
         if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
-        self._live[number] = LiveSession(record, self._clock(), awaited=False)
+        self._live[number] = self._unproxied[number] = LiveSession(record, self._clock(), awaited=False)
         random = lease_period.random_part(record.secret)
         self._by_secret[random] = number
         if (admitted := self._admitted.pop(random, None)) is not None:
@@ -391,10 +391,7 @@ class Sessions:
         if session.stream is not None:
             session.stream.end(REPLACED)
         session.stream = stream
-        if stream.watcher is None:
-            self._proxied.discard(session.id)
-        else:
-            self._proxied.add(session.id)
+        self._note_stream(session)
         self.heard(session)
         if session.awaited:
             self._returned, self._returned_s = self._returned + 1, session.heard_s
@@ -404,7 +401,15 @@ class Sessions:
         """Note that `stream` is gone. The session continues until it expires."""
         if session.stream is stream:
             session.stream = None
-            self._proxied.discard(session.id)
+            self._note_stream(session)
+
+    def _note_stream(self, session: LiveSession) -> None:
+        if self._live.get(session.id) is not session:  # it has ended, or this node only forwards it
+            return
+        if session.stream is None or session.stream.watcher is None:
+            self._unproxied[session.id] = session
+        else:
+            self._unproxied.pop(session.id, None)
 
     async def close(self, session: LiveSession, *, expired: bool) -> None:
         """End a session through the log. Raises ReplicationError, in which case the session is still open."""
@@ -447,9 +452,10 @@ class Sessions:
 
     async def sweep(self) -> None:
         """Close the sessions that have expired, and the dormant ones that cannot be kept."""
-        for session in [live for live in self._live.values() if self._is_overdue(live)]:
-            if not self._is_overdue(session) or session.closing:
-                continue  # it sent a frame while another one was being closed
+        horizon_s = self._clock() - self.ttl_s
+        for session in [live for live in self._live.values() if live.heard_s < horizon_s or not live.used]:
+            if session.closing or not self._is_overdue(session):
+                continue
             try:
                 await self.close(session, expired=True)
             except ReplicationError as error:
@@ -500,7 +506,7 @@ class Sessions:
 
     def _remove(self, session: LiveSession) -> None:
         self._live.pop(session.id, None)
-        self._proxied.discard(session.id)
+        self._unproxied.pop(session.id, None)
         self._by_secret.pop(lease_period.random_part(session.secret), None)
         session.stream = None
         self._on_closed(session)

@@ -109,6 +109,17 @@ def test_a_token_has_one_share_in_all_its_volumes(tmp_path: Path) -> None:
     assert len({owner_of(tokens.verify(text, trusted, "", time.time(), volume=name)) for name in ("vol", "a")}) == 1
 
 
+def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path)
+    first = tokens.verify(text, trusted, "", time.time(), volume="vol")
+    assert tokens.verify(text, trusted, "", time.time(), volume="vol").token is first.token
+    with pytest.raises(Denied, match="expired"):
+        tokens.verify(text, trusted, "", time.time() + 601, volume="vol")
+    with pytest.raises(Denied, match="does not trust"):
+        tokens.verify(text, frozenset(), "", time.time(), volume="vol")
+
+
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:
     certs, now = holder.certs, int(time.time())
     make_missing(tmp_path / "foreign", "team", (), ())

@@ -16,6 +16,7 @@ from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.serving import Mode
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET
 from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.caller import Token
 from tests.cluster import Cluster, keelfs
 from tests.csi.controller_scene import capability
 from tests.csi.node_process import MISSING_IMAGE
@@ -42,7 +43,7 @@ def wait_for_one_pod(scene: Scene, image: str, but: str = "") -> str:
     return alone()[0]
 
 
-def token(scene: Scene) -> tokens.Token:
+def token(scene: Scene) -> Token:
     return tokens.parse((scene.state() / "token").read_text())
 
 

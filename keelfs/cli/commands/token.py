@@ -31,6 +31,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.dashboard.logins import TTL, sign_login
 from keelfs.metaserver.access import tokens
+from keelfs.metaserver.access.caller import Token
 from keelfs.metaserver.access.policy import Denied, covering_grant
 from keelfs.tls.certificates import CertificateError, load_certificates, read_file
 from keelfs.tls.contexts import TlsFiles, client_context, own_principal
@@ -119,7 +120,7 @@ def show(
     )
 
 
-def describe(token: tokens.Token, now_s: float) -> dict[str, Any]:
+def describe(token: Token, now_s: float) -> dict[str, Any]:
     """A token as JSON (schema in docs/reference/json.md)."""
     return {
         "identity": token.identity,
@@ -140,7 +141,7 @@ def _own_files(target: str, url: VolumeUrl) -> TlsFiles:
     return TlsFiles(str(files.ca), str(files.cert), str(files.key))
 
 
-def _ask(token: tokens.Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
+def _ask(token: Token, target: str, addresses: Sequence[str], *, cross: bool) -> str:
     """Why the token would allow less than it says; empty if it would not. Without `cross`, this also says where it stops."""
     try:
         with admin(addresses, timeout_s=_ASK_S, target=target) as client:
@@ -159,7 +160,7 @@ def _ask(token: tokens.Token, target: str, addresses: Sequence[str], *, cross: b
         return f"the token was not compared with its grant (--offline skips this): {error}"
 
 
-def _excess(token: tokens.Token, live: Sequence[Grant]) -> str:
+def _excess(token: Token, live: Sequence[Grant]) -> str:
     limit = token.limit
     grant = covering_grant(live, limit.volume, limit.path)
     if grant is None:
