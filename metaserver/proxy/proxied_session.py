@@ -99,7 +99,7 @@ class Channel:
         self._outlet.send(frame.SerializeToString(), can_wait=can_wait)
 
     def close(self) -> None:
-        self._opening = None
+        self._opening = self._session = None
         if self._outlet is not None:
             self._outlet.clear()
         self.uplink.close_channel(self._number)

@@ -102,6 +102,7 @@ class Budgets:
         while self._ended and self._ended[0][0] <= now_s:
             _, stream = self._ended.popleft()
             stream.lane.throttle.streams -= 1
+            stream.lane.release_stream()
             for one in stream.budget.levels:
                 one.streams.discard(stream)
                 if not one.streams:

@@ -205,7 +205,7 @@ class Lane:
         self._is_shed = False
         self._running_bytes = 0
         self.share: Final = share
-        self.stream: Final = stream
+        self.stream = stream
         self.ends_s = 0.0
         self.held_bytes = 0
         self._in_flight_max = in_flight_max
@@ -301,6 +301,12 @@ class Lane:
         self.stream.drop_unsent()
         self.stream.end(OVERFULL)
         self.on_shed()
+
+    def release_stream(self) -> None:
+        """The stream has ended. Break the reference cycles with it, because full collections are rare (server.py)."""
+        if not self.held_bytes:  # otherwise it may still have to be shed
+            ending, self.stream = self.stream.ending, Outbox()
+            self.stream.ending, self.on_shed, self._on_error = ending, lambda: None, lambda error: None
 
     @property
     def _is_crowded(self) -> bool:

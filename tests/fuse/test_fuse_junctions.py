@@ -349,6 +349,8 @@ def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site:
     made = site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)
     assert f"volume {private} is left out" in made.stderr
     assert site.json("token", "show", token)["attached"] == [shared]
+    site.cluster.keelfs("volume", "destroy", site.cluster.url_of(shared), "--force", "--yes")
+    site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)  # a renewal must not fail
 
 
 @pytest.mark.soak

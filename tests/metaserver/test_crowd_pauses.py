@@ -1,5 +1,6 @@
 """Causes of long pauses that `bench.sessions` has found."""
 
+# ruff: noqa: SLF001
 from __future__ import annotations
 
 import gc
@@ -29,13 +30,17 @@ def test_the_objects_of_new_mounts_do_not_pile_up_for_one_collection() -> None:
     assert max(young) < 100_000
 
 
-@pytest.mark.parametrize(("connection", "wait_s"), [("none", 12), ("standby", 22), ("kept", 22)])
-async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(monkeypatch, connection: str, wait_s: int) -> None:
+@pytest.mark.parametrize(
+    ("connection", "ttl_s", "wait_s"), [("none", 60, 12), ("standby", 60, 22), ("kept", 600, 22), ("standby", 30, 17)]
+)
+async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(
+    monkeypatch, connection: str, ttl_s: int, wait_s: int
+) -> None:
     """A dead node's mounts need up to 15 s to attach. When they dialed after 12 s, they needed 33 s."""
     node = parse_address("n1:7420")
-    placement = Placement(AUTO, session=1, nodes=(node,), leader=node, round_trips_s={node: 0.001})
-    dialer = Dialer([node], pb.Attach, Mock(token=None), Mock(), Timeouts(), placement)
-    dialer.learn([], 10_000)
+    placement = Placement(AUTO, nodes=(node,), round_trips_s={node: 0.001})
+    dialer = Dialer([node], pb.Attach, Mock(token=None, refusal=lambda address: None), Mock(), Timeouts(), placement)
+    dialer._use(Mock(address=node, attached=pb.Attached(session=1, sessions=10_000, ttl_ms=1000 * ttl_s, leader=str(node))))
     monkeypatch.setattr(Standby, "address", node if connection == "standby" else None)
     monkeypatch.setattr(dialer, "_outcome", outcome := AsyncMock())
     await dialer._search(node, False, Mock() if connection == "kept" else None)

@@ -8,8 +8,10 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import gc
 import itertools
 import json
+import weakref
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
@@ -471,3 +473,17 @@ async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypat
     await proxied_sessions.ProxiedSessions._keep(sessions, near, Mock())
     assert returns[0][0] == first_s
     assert max(count for _, count in returns) == proxied_sessions._RETURNS_PER_S  # the wait has earned no burst
+
+
+async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:  # noqa: F811
+    monkeypatch.setattr("keelfs.metaserver.session.budgets.LEASE_S", 0)
+    mount = await site.mount(proxy := site.followers[0])
+    sessions = [*state_of(proxy).streams.all_sessions(), *site.leader.server.leader_state.sessions]
+    streams = [weakref.ref(one.stream) for one in sessions if one.id == mount.attached.session]
+    assert len(streams) == 2
+    gc.disable()
+    try:
+        await mount.close()
+        await until(lambda: not any(one() for one in streams), "the end of both streams")
+    finally:
+        gc.enable()

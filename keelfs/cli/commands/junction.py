@@ -117,8 +117,8 @@ def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
     return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]
 
 
-def reached(client: AdminClient, volume: str, path: bytes, *, skips_denied: bool = False) -> list[Attached]:
-    """`skips_denied`: leave out the volumes for which this client has no grant, instead of failing."""
+def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
+    """`is_lenient`: only warn of an attached volume that cannot be asked. One without a grant is left out."""
     found, seen = own(client, volume, path), {volume}
     kept = []
     for one in found:  # it grows meanwhile
@@ -127,9 +127,11 @@ def reached(client: AdminClient, volume: str, path: bytes, *, skips_denied: bool
             try:
                 found += [Attached(f"{one.path}/{more.path}", more.volume) for more in own(client, one.volume, b"")]
             except ClientError as error:
-                if not skips_denied or error.exit_code != ExitCode.DENIED:
+                if not is_lenient:
                     raise
-                say(f"warning: volume {one.volume} is left out: {error}")
-            else:
-                kept.append(one)
+                if error.exit_code == ExitCode.DENIED:
+                    say(f"warning: volume {one.volume} is left out: {error}")
+                    continue
+                say(f"warning: the volumes below volume {one.volume} are left out: {error}")
+            kept.append(one)
     return sorted(kept)

@@ -61,7 +61,7 @@ def create(
         if offline:
             raise ClientError("only the servers know the junctions; leave out --offline", exit_code=ExitCode.USAGE)
         with asked(str(url), admin_at, target) as client:
-            attached = [one.volume for one in junction.reached(client, url.volume, path, skips_denied=True)]
+            attached = [one.volume for one in junction.reached(client, url.volume, path, is_lenient=True)]
     try:
         client_context(files)  # checks that the files are valid and belong together
         limit = terms.applied_to(Grant(name or own_principal(files).name, Role.MOUNT, url.volume, path))

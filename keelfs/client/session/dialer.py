@@ -39,6 +39,7 @@ _log = get_logger(__name__)
 
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
+_TTL_PART: Final = 1 / 6  # the most that an open connection adds to a wait. Its node may be dead, and the session must last
 ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number. A proxy takes it for one of its own, and asks nobody
 _NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
@@ -114,6 +115,7 @@ class Dialer:
         self._abandoned_at_s = float("-inf")
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
+        self._ttl_s = 0.0
         self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
     @property
@@ -225,6 +227,7 @@ class Dialer:
     def _use(self, found: Found) -> None:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
+        self._ttl_s = attached.ttl_ms / 1000
         self._endpoints.prefer(found.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
@@ -246,7 +249,7 @@ class Dialer:
                 if turn:
                     address = turn.next()
                     is_connected = last is not None or (attach.any_node and address == self.standby.address)
-                    stagger_s = base_s + self.crowd_s * (2 if is_connected else 1)
+                    stagger_s = base_s + self.crowd_s + (min(self.crowd_s, self._ttl_s * _TTL_PART) if is_connected else 0)
                     attempt = self._attempt(address, attach, self._attach_s, last)
                     attempts[asyncio.create_task(attempt, name=f"attach at {address}")], last = address, None
                 found = await self._outcome(attempts, turn, failures, avoid, stagger_s)
