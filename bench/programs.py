@@ -17,13 +17,13 @@ class BenchError(Exception):
     """The benchmark cannot go on; the message says why and what to do."""
 
 
-def run(command: Sequence[str]) -> str:
-    """Run a program to its end; its output. Raises BenchError."""
+def run(command: Sequence[str], allowed: int = 0) -> str:
+    """Run a program to its end; its output. Raises BenchError if it fails, unless with the exit code `allowed`."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     except FileNotFoundError as error:
         raise BenchError(f"{error.filename} is not installed") from error
-    if done.returncode:
+    if done.returncode not in (0, allowed):
         raise BenchError(f"{' '.join(command[:3])} failed: {(done.stderr or done.stdout).strip()[-_SHOWN_CHARS:]}")
     return done.stdout
 

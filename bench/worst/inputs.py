@@ -93,7 +93,7 @@ class Inputs:
         self.admin.call("Admin.SetQuota", whose={"volume": VOLUME, "number": ino}, **QUOTA)
 
     def name(self) -> bytes:
-        return long_name(next(self._names))
+        return long_name(f"n{next(self._names)}")  # the chains have inode numbers as names
 
     def numbers(self, kind: int, count: int) -> Iterator[int]:
         first = self.tenant.do("lease_ids", kind=kind, count=count).first

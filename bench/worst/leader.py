@@ -48,10 +48,10 @@ class Leader:
     def url(self, volume: str) -> str:
         return f"keel://{self.node.listen}/{volume}"
 
-    def keelfs(self, *words: str) -> str:
+    def keelfs(self, *words: str, allowed: int = 0) -> str:
         """Run a command as the administrator. Raises BenchError."""
         settings = [f"{name}={value}" for name, value in self.plan.client_env.items()]
-        return run(["env", *settings, sys.executable, "-m", "keelfs", *words])
+        return run(["env", *settings, sys.executable, "-m", "keelfs", *words], allowed)
 
     def settle(self) -> None:
         """Wait until the work in the background has ended. Raises BenchError."""

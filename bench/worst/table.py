@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from bench.worst.client import CALLS, ino_of
 from bench.worst.inputs import CRED, QUOTA, SPARSE_CHUNKS, TENANT, VOLUME, Inputs, largest_acl, long_name
+from keelfs.base.exit_codes import ExitCode
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, model
 from keelfs.core.access import grant as grants
@@ -405,8 +406,10 @@ def _repair(w: Inputs) -> Iterator[None]:
 
 
 def _load(w: Inputs) -> Iterator[None]:
+    """The restore reports that the slices have no objects. The next row checks the metadata."""
+    url = w.leader.url("restored")
     yield
-    w.leader.keelfs("volume", "backup", "restore", w.store, w.leader.url("restored"), "--volume", VOLUME)
+    w.leader.keelfs("volume", "backup", "restore", w.store, url, "--volume", VOLUME, allowed=ExitCode.PARTIAL)
 
 
 def _destroy(w: Inputs) -> Iterator[None]:

@@ -25,6 +25,7 @@ import keelfs
 from keelfs.client.junctions import volumes
 from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster
+from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
 
 _numbers = itertools.count()
@@ -344,8 +345,8 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
 def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site: Site) -> None:
     shared, token = site.attach("shared"), site.cluster.home / "carol.token"
     site.cluster.keelfs("grant", "add", "carol", site.url, "--cross-junctions")
-    private, certificate = site.attach("private"), make_client(site.cluster.plan.certs, "carol")
-    own = ("--tls-cert", certificate, "--tls-key", certificate.with_suffix(".key"))
+    private, certificate = site.attach("private"), make_client(authority_in(site.cluster.home / "carol"), "carol")
+    own = ("--tls-ca", certificate.with_name("ca.crt"), "--tls-cert", certificate, "--tls-key", certificate.with_suffix(".key"))
     made = site.cluster.keelfs("token", "create", site.url, "--cross-junctions", "--out", token, *own)
     assert f"volume {private} is left out" in made.stderr
     assert site.json("token", "show", token)["attached"] == [shared]
