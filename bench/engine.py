@@ -63,7 +63,7 @@ async def one_round(
 ) -> list[dict[str, Any]]:
     """Every operation under every load, on a volume of their own."""
     volume = f"{VOLUME}{round_number}"
-    make_volume(nodes, volume, home / f"objects-{nodes.name}")
+    make_volume(nodes, volume, home / nodes.name / "objects")  # removed with the nodes
     session = await Session.attach(nodes.address(), volume, nodes.tls.context().current() if nodes.tls else None)
     admin = nodes.admin()
     meter = Meter(nodes.pids(), nodes.peer_ports(), home, lambda: int(admin.status().wal_bytes))

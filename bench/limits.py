@@ -24,7 +24,7 @@ def measure(nodes: Nodes, round_number: int, home: Path, scale: float = 1.0) -> 
     """Two rows."""
     base = {"part": "limits", "system": nodes.name, "round": round_number}
     yield {**base, "what": "fdatasync", **percentiles(append_times(home, max(int(APPENDS * scale), 10)))}
-    make_volume(nodes, f"{_VOLUME}{round_number}", home / f"objects-{nodes.name}")
+    make_volume(nodes, f"{_VOLUME}{round_number}", home / nodes.name / "objects")  # removed with the nodes
     pings = uvloop.run(_ping_times(nodes, f"{_VOLUME}{round_number}", max(int(PINGS * scale), 10)))
     yield {**base, "what": "round trip", **percentiles(pings)}
 
