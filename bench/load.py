@@ -119,7 +119,7 @@ class Session(asyncio.Protocol):
 
     def close(self) -> None:
         if self._transport is not None:
-            self._transport.close()
+            self._transport.abort()  # the shutdown of TLS could outlast the event loop
 
     def _send(self, run: _Run, count: int) -> None:
         """The next requests, as one frame: messages of protobuf may be concatenated."""

@@ -342,6 +342,16 @@ def test_a_grant_and_a_token_reach_below_a_junction_only_if_they_say_so(site: Si
 
 
 @pytest.mark.soak
+def test_a_revocation_names_the_grants_that_stay_and_follows_a_junction(site: Site) -> None:
+    name = site.attach("j")
+    site.cluster.keelfs("grant", "add", "dave", f"{site.url}/j", "--mode", "read-only")
+    assert f"for volume {name} would lose" in site.refusal("grant", "add", "dave", site.url, "--cross-junctions")
+    site.cluster.keelfs("grant", "add", "dave", site.url)
+    assert "dave still has 1 grant" in site.cluster.keelfs("grant", "revoke", "dave", site.url).stderr
+    assert [one["volume"] for one in site.json("grant", "revoke", "dave", f"{site.url}/j")] == [name]
+
+
+@pytest.mark.soak
 def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site: Site) -> None:
     shared, token = site.attach("shared"), site.cluster.home / "carol.token"
     site.cluster.keelfs("grant", "add", "carol", site.url, "--cross-junctions")

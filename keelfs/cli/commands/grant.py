@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import errno
 import math
 import os
 import time
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from typing import Annotated, Any
 
@@ -63,7 +64,7 @@ def add(
         if not replace:
             held = [*map(grants.decode, client.grants(name).grants_json)]
             for one in (grant, *derived):
-                require_nothing_lost(held, one)
+                require_nothing_lost(held, one, is_attached=one is not grant)
         reply, *others = (client.add_grant(grants.encode(one)) for one in (grant, *derived))
     if as_json:
         emit_json(describe(grant) | {"replaced": reply.replaced} | ({"derived": [*map(describe, derived)]} if cross else {}))
@@ -126,20 +127,31 @@ def revoke(
         request.role = role = role or Role.MOUNT
         request.volume, request.path = _place(target, role, all_volumes)
     with asked(target, admin_at) as client:
-        gone = list(map(grants.decode, client.revoke_grant(request)))
+        try:
+            gone = list(map(grants.decode, client.revoke_grant(request)))
+        except ClientError as error:
+            if error.errno == errno.ENOENT:  # `add` has followed a junction in the path
+                junction.require_no_junction(client, request.volume, request.path)
+            raise
+        left = 0
+        with suppress(ClientError):  # the caller may have revoked its own role
+            left = len(client.grants(name).grants_json)
     if as_json:
         emit_json(list(map(describe, gone)))
     else:
         say(f"revoked {counted(len(gone), 'grant', 'grants')}")
         _show(gone)
+    if left:
+        say(f"{name} still has {counted(left, 'grant', 'grants')}, also for its tokens; to revoke all, name only the server")
 
 
-def require_nothing_lost(existing: Iterable[Grant], new: Grant) -> None:
+def require_nothing_lost(existing: Iterable[Grant], new: Grant, *, is_attached: bool = False) -> None:
     """A forgotten option must not widen access. An option may get another value. Raises a usage error."""
     given = _options(new)
     old = next((_options(one) for one in existing if one.subject == new.subject), {})
     if lost := " ".join(f"{option} {value}".strip() for option, value in old.items() if option not in given):
-        why = f"the existing grant of {new.name} would lose `{lost}`; add that to keep it, or give --replace to drop it"
+        where, remedy = (f" for volume {new.volume}", "leave out --cross-junctions") if is_attached else ("", "add that")
+        why = f"the existing grant of {new.name}{where} would lose `{lost}`; {remedy} to keep it, or give --replace to drop it"
         raise ClientError(why, exit_code=ExitCode.USAGE)
 
 

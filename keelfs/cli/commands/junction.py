@@ -130,7 +130,7 @@ def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool =
                 if not is_lenient:
                     raise
                 if error.exit_code == ExitCode.DENIED:
-                    say(f"warning: volume {one.volume} is left out: {error}")
+                    say(f"warning: volume {one.volume} is left out, because you have no grant for it; ask an administrator")
                     continue
                 say(f"warning: the volumes below volume {one.volume} are left out: {error}")
             kept.append(one)
