@@ -93,6 +93,14 @@ def test_a_missing_directory_is_not_found(scene: Scene) -> None:
         scene.call("StageVolume", "nothing")
 
 
+def test_a_path_below_a_junction_is_refused_with_the_volume_and_path_to_set(scene: Scene) -> None:
+    cluster = scene.cluster
+    cluster.keelfs("format", cluster.url_of(scene.name), "--store", cluster.store)
+    cluster.keelfs("volume", "attach", scene.name, f"{cluster.url}/{scene.name}/far")
+    with refused(INVALID, f'set `volume: {scene.name}` and `path: "x/y"`'):
+        scene.call("StageVolume", given={"directory": "", "path": f"{scene.name}/far/x/y"})
+
+
 def test_calls_that_are_repeated_at_once_take_effect_once(scene: Scene) -> None:
     for method, mounts in zip(CYCLE, (1, 2, 1, 0), strict=True):
         errors: list[Any] = [call.exception() for call in [scene.begin(method) for _ in range(8)]]

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from unittest.mock import Mock
+
 import pytest
 
-from keelfs.admin.node import group_rules
+from keelfs.admin.node import group_keeper, group_rules
 from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, Handover
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
 
 FIRST = {"a": True, "b": True, "c": True, "d": False}
@@ -17,6 +22,19 @@ def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
     for word in members.split():
         reply.members.add(name=word[0], voter="?" not in word, reachable="!" not in word, lag=10**6 * ("~" in word))
     return reply
+
+
+@pytest.mark.parametrize(
+    ("members", "is_missed"), [("a b", False), ("a", True), ("a b?", True), ("a b!", True), ("a b~", True), ("", False)]
+)
+def test_only_a_group_with_a_leader_misses_a_vote(monkeypatch: pytest.MonkeyPatch, members: str, is_missed: bool) -> None:
+    monkeypatch.setattr(group_keeper, "client_of", Mock())
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_led", Mock(side_effect=[seen(members) if members else ClientError("lost")]))
+    first = Mock(data=Path(), settings=NodeSettings("b", "b:7420", "b:7421", "b:7422"))
+    keeper = group_keeper.GroupKeeper(first, 2, Mock(), Mock())
+    assert keeper.is_missed
+    keeper._check_vote()  # noqa: SLF001
+    assert keeper.is_missed is is_missed
 
 
 def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None:

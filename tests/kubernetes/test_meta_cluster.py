@@ -50,10 +50,16 @@ def writing(namespace: Namespace, what: str) -> Iterator[None]:
     print(f"{what}: {namespace.logs('writer')}")
 
 
-def wait_until_healthy(release: Release, voters: int = 3) -> None:
+def wait_until_healthy(release: Release, voters: int = 3, groups: int = 1) -> None:
+    def is_healthy() -> bool:
+        status = json.loads(release.keelfs("status", "--json", check=False).stdout or "{}")
+        found = [
+            [node["reachable"] for node in one.get("nodes", ()) if node["voter"]] for one in status.get("groups", [status])
+        ]
+        return found == [[True] * voters] * groups
+
     release.wait()
-    healthy = f"{voters} of {voters} voters"
-    eventually(lambda: healthy in release.keelfs("status", "--check", check=False).stdout, healthy)
+    eventually(is_healthy, f"{voters} working voters in each of {groups} Raft groups")
 
 
 def cluster_id(release: Release, pod: str) -> str:

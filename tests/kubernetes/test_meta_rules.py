@@ -46,6 +46,17 @@ def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) 
         )
 
 
+@pytest.mark.parametrize(("volumes", "attempts"), [([], 2), (["older"], 0)])
+def test_only_a_new_cluster_gets_the_newest_format_even_if_a_pod_is_starting(
+    monkeypatch: pytest.MonkeyPatch, volumes: list[str], attempts: int
+) -> None:
+    monkeypatch.setattr(setup, "formatting", Mock(exists=lambda *_: False))
+    monkeypatch.setattr(setup, "time", Mock(monotonic=lambda: 0))
+    finalize = Mock(side_effect=[ClientError("a node is not connected", errno=errno.EBUSY), None])
+    setup.first_volume(Mock(volumes=lambda: volumes, finalize=finalize, grants=lambda _: Mock(grants_json=[])), "main", {})
+    assert finalize.call_count == attempts
+
+
 def test_only_the_secret_of_the_ca_has_its_key() -> None:
     issued = issue(WANTED, {}, NOW_S)
     assert [name for name, values in issued.items() if issued[issuing.CA]["ca.key"] in values.values()] == [issuing.CA]

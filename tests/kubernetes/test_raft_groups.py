@@ -8,7 +8,7 @@ import pytest
 
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_KEYS
-from tests.kubernetes.harness.namespace import Namespace
+from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.mount_pods import ClaimMount
 from tests.kubernetes.test_claims import volume_of
@@ -27,12 +27,22 @@ def grown(module_kubernetes: Kubernetes) -> Release:
         release.install()
     with writing(module_kubernetes.new_namespace(), "a second Raft group"):
         release.install({"meta": {"groups": 2}})
-        wait_until_healthy(release)
+        wait_until_healthy(release, groups=2)
     return release
 
 
 def groups(release: Release) -> dict[str, int]:
     return {one["name"]: one["group"] for one in json.loads(release.keelfs("volume", "list", "--json").stdout)}
+
+
+def is_idle(release: Release) -> bool:
+    """Then the group with the fewest volumes gets the next one."""
+    listed = json.loads(release.keelfs("cluster", "group", "list", "--json").stdout)
+    return all(one["cpu"] is not None and one["cpu"] < 0.15 for one in listed)
+
+
+def signal_second_group(release: Release, pod: str, name: str) -> None:
+    release.namespace.sh(pod, f"kill -{name} $(cat /data/node/groups/2/state/keelfs.lock)")
 
 
 def static_claim(namespace: Namespace, name: str, **attributes: str) -> None:
@@ -48,6 +58,7 @@ def test_claims_with_volumes_of_their_own_spread_over_the_groups(grown: Release)
     copy_secret(grown, "keelfs-admin", namespace.name, **S3_KEYS)
     chosen = new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name)
     for name in ("a", "b", "c", "d"):
+        eventually(lambda: is_idle(grown), "idle groups")
         namespace.claim(name, **chosen)
         volumes[name] = volume_of(namespace, name)
     places = groups(grown)
@@ -82,8 +93,19 @@ def test_a_pod_writes_while_its_volume_moves_and_a_metadata_pod_loses_its_disk(g
     with writing(namespace, "a move and a lost disk"):
         grown.keelfs("volume", "move", f"{SERVER}/main", "--group", "2")
         lose_disk(grown, PODS[1])
-        wait_until_healthy(grown)
+        wait_until_healthy(grown, groups=2)
     assert groups(grown)["main"] == 2
     namespace.claim("later")  # the controller follows the volume
     volume_of(namespace, "later")
     grown.keelfs("cluster", "verify")
+
+
+def test_a_pod_is_not_ready_while_a_group_misses_it_unless_that_group_is_lost(grown: Release) -> None:
+    signal_second_group(grown, PODS[2], "STOP")
+    grown.namespace.wait("pod", PODS[2], lambda pod: not is_ready(pod))
+    signal_second_group(grown, PODS[1], "STOP")
+    grown.namespace.delete("pod", PODS[0])
+    grown.namespace.wait_ready(*PODS)
+    for pod in PODS[1:]:
+        signal_second_group(grown, pod, "CONT")
+    wait_until_healthy(grown, groups=2)

@@ -48,6 +48,7 @@ LOOK_S: Final = 1.0
 _HURRY_S: Final = 0.2  # between the steps of joining
 _HURRY_FOR_S: Final = 10.0
 _ASK_S: Final = 5.0
+_COUNTS_FOR_S: Final = 5.0  # while nothing else is wrong; each question to the leader costs a connection
 _COPY_AGAIN_S: Final = 30.0
 
 
@@ -94,12 +95,16 @@ def client_of(made: NodeSettings, addresses: str | Sequence[str]) -> AdminClient
 
 class GroupKeeper(threading.Thread):
     """Runs until `ending` is set, and leaves the server running. `process` is None for the first group, of which it keeps only
-    the leadership. `is_starting`: the first attempt to start the server has not ended."""
+    the leadership. `is_starting`: the first attempt to start the server has not ended. `is_missed`: the group may have a
+    leader that cannot count on this node's vote."""
 
     def __init__(self, first: FirstGroup, group: int, process: GroupProcess | None, ending: threading.Event) -> None:
         super().__init__(name=f"group {group}", daemon=True)
         self.process: Final = process
         self.is_starting = process is not None
+        self.is_missed = process is not None and bool(first.settings.peer)
+        self._counts_until_s = 0.0
+        self._last_leader = ""
         self._first = first
         self._group = group
         self._ending = ending
@@ -115,6 +120,7 @@ class GroupKeeper(threading.Thread):
             while not self._ending.is_set():
                 trouble, is_settled = "", False
                 try:
+                    self._check_vote()
                     is_settled = self._step()
                 except (ClientError, OSError) as error:
                     trouble = str(error)
@@ -123,10 +129,21 @@ class GroupKeeper(threading.Thread):
                 self.is_starting = False
                 if is_settled:
                     told, settled_s = "", time.monotonic()
+                else:
+                    self._counts_until_s = 0.0
                 is_young = time.monotonic() - settled_s < _HURRY_FOR_S
                 if trouble not in ("", told) and not is_young and not self._ending.is_set():
                     _log.warning("a Raft group is not complete on this node", group=self._group, reason=(told := trouble))
                 self._ending.wait(_HURRY_S if is_young and not is_settled else LOOK_S)
+
+    def _check_vote(self) -> None:
+        layout = self._first.layout
+        if self.process and self._made.peer and layout.role(self._group) and time.monotonic() >= self._counts_until_s:
+            try:
+                self.is_missed = not group_rules.counts(self._made.name, self._led(layout))
+                self._counts_until_s = 0.0 if self.is_missed else time.monotonic() + _COUNTS_FOR_S
+            except ClientError:
+                self.is_missed = False  # a lost group must not take the others out of service
 
     def _step(self) -> bool:
         """Returns whether there was nothing to do. Raises ClientError, OSError."""
@@ -145,6 +162,7 @@ class GroupKeeper(threading.Thread):
         if not self._made.peer:
             return True
         seen = self._own.members()
+        self._last_leader = seen.leader
         if self.process is not None and self._group in self._first.layout.groups and not self._keep_members(seen):
             return False
         if (heir := self._handover.due(seen, time.monotonic())) is not None:
@@ -262,7 +280,7 @@ class GroupKeeper(threading.Thread):
     def _led(self, layout: Layout) -> admin_pb2.MembersReply:
         """The members as the group's leader sees them. Raises ClientError."""
         why = "none of its nodes leads"
-        for member in layout.members:
+        for member in sorted(layout.members, key=lambda one: one.name != self._last_leader):  # a silent node costs _ASK_S
             try:
                 with closing(client_of(self._made, shifted(member.admin, FIRST, self._group))) as node:
                     reply = node.members()

@@ -78,6 +78,7 @@ class GroupProcess:
             _log.warning("the server of a Raft group has ended; restarting it", group=self._group, exit_code=code)
             self._child = None
             self._start_later()
+            return False  # the caller notes the loss first, because a start may take long
         if (pid := self._pid()) is not None and self._adopt(pid):
             return True
         if time.monotonic() >= self._due_s:

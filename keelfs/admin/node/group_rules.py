@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from keelfs.admin.node.cluster_view import LAG_MAX
 from keelfs.admin.node.joining import CLOSE, find
 from keelfs.base.retry import RetryPolicy
 
@@ -48,6 +49,12 @@ def surplus(nodes: Sequence[str], first: Mapping[str, bool], led: admin_pb2.Memb
         if is_complete and one.name in first and (one.name not in members or one.voter > members[one.name]):
             return one.name
     return ""
+
+
+def counts(name: str, led: admin_pb2.MembersReply) -> bool:
+    """Whether the node counts for the group's majority, as its leader sees it."""
+    one = find(led, name)
+    return one is not None and one.voter and one.reachable and one.lag <= LAG_MAX and not one.HasField("image")
 
 
 class Departures:

@@ -59,6 +59,11 @@ class GroupServers:
         """Whether the node has further groups, or is to create some."""
         return bool(group_directory.further(self.data) or group_directory.wanted(self.data))
 
+    def is_missed(self) -> bool:
+        """Whether a further group that has a leader may lack this node's vote. Only within `beside`."""
+        layout = self._layout()  # a new voter must not seem ready until the next look
+        return any(one not in self._keepers or self._keepers[one].is_missed for one in layout.groups if layout.role(one))
+
     @contextlib.asynccontextmanager
     async def beside(self, server: Server) -> AsyncIterator[None]:
         """Keep the groups while the server runs. `close` must follow."""

@@ -25,7 +25,7 @@ from keelfs.config.target import admin_address
 from keelfs.metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from keelfs.metaserver.config import ServerConfig
     from keelfs.metaserver.port.ports import Ready as Addresses
@@ -187,13 +187,15 @@ def copy_command(rate: str) -> tuple[str, ...]:
     return (*_KEELFS, "mirror", "copy", "--follow", "--rate", rate)
 
 
-def _metrics(address: str) -> Metrics:
+def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
     if not address:
         return contextlib.nullcontext
     from keelfs.metaserver.port.health import can_vote
     from keelfs.metrics import catalog, endpoint
 
-    return lambda node: endpoint.serving(address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()))
+    return lambda node: endpoint.serving(
+        address, catalog.SERVER, node, lambda: can_vote(node.resources.replicator.status()) and not is_missed()
+    )
 
 
 def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: str) -> int:
@@ -204,7 +206,8 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: s
     from keelfs.metaserver.server import serve
 
     rounds: list[Rounds] = []
-    groups, measured = GroupServers(config, sys.argv[1:], metrics, ready.tell), _metrics(metrics)
+    groups = GroupServers(config, sys.argv[1:], metrics, ready.tell)
+    measured = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
 
     @contextlib.asynccontextmanager
     async def beside(node: Server) -> AsyncIterator[None]:

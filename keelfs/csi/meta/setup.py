@@ -6,6 +6,7 @@ Every step may be repeated.
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import time
 from collections.abc import Sequence
@@ -122,6 +123,20 @@ def _is_updated(found: api.Json | None) -> bool:
     return bool(is_seen and status.get("updatedReplicas") == found["spec"]["replicas"])
 
 
+def _finalize(cluster: AdminClient) -> None:
+    """The first volume would do that too, but not while a pod has joined and its server has yet to start."""
+    until_s = time.monotonic() + _WAIT_S
+    while True:
+        try:
+            cluster.finalize()
+            return
+        except ClientError as error:
+            if error.errno != errno.EBUSY or time.monotonic() > until_s:
+                raise
+            say(f"waiting: {error}")
+            time.sleep(1)
+
+
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
     """Create or update the volume, and give the driver its grant. Raises ClientError."""
     try:
@@ -129,6 +144,8 @@ def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> N
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
             store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
         else:
+            if not cluster.volumes():
+                _finalize(cluster)
             formatting.create_volume(cluster, name, settings, owner=(0, 0))
     except ClientError as error:
         if not isinstance(error.__cause__, ObjectStoreError):

@@ -13,6 +13,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
+from keelfs.client.volume_url import BelowJunction
 from keelfs.csi.mount_options import Options
 from keelfs.csi.node.record import write_private
 from keelfs.csi.node.state_dir import CA, STORE_KEYS, TOKEN
@@ -80,6 +81,10 @@ class Credentials:
             try:
                 meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
             except ClientError as error:
+                if isinstance(error, BelowJunction) and (there := error.follow(url)):
+                    wanted = f'`volume: {there.volume}` and `path: "{there.subdir.decode(errors="replace")}"`'
+                    why = f"the path {record.path!r} is in an attached volume; in the PersistentVolume, set {wanted}"
+                    raise ClientError(why, exit_code=ExitCode.USAGE) from error
                 advice = "Check the node-stage Secret of the StorageClass or PersistentVolume, and its grant"
                 if error.exit_code == ExitCode.UNAVAILABLE:
                     advice = "Check the metadata pods, `servers` in the node-stage Secret, and network policies"

@@ -24,6 +24,7 @@ def promote(
     name: NameArgument,
     server: ServerArgument = "",
     timeout: Annotated[str, typer.Option(help="How long to wait while the node makes no progress.")] = "1m",
+    wait_for_groups: Annotated[bool, typer.Option(help="Also wait until it votes in the further Raft groups.")] = True,
     admin_at: AdminOption = "",
 ) -> None:
     """Make a learner a voter when it has caught up."""
@@ -31,7 +32,8 @@ def promote(
 
     with asked(server, admin_at) as client:
         joining.promote(client, name, parse_duration(timeout), say)
-        groups.await_nodes(client, parse_duration(timeout), say, node=name)
+        if wait_for_groups:
+            groups.await_nodes(client, parse_duration(timeout), say, node=name)
     say(f"node {name} is a voter")
 
 

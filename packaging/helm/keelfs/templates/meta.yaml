@@ -158,9 +158,10 @@ spec:
             - {name: {{ $name }}, containerPort: {{ $port }}}
             {{- end }}
           # A new node has started when it votes. The command promotes it once it has caught up, and does nothing for a voter.
+          # /ready covers the further Raft groups, and ignores a lost one.
           startupProbe:
             exec:
-              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s"]
+              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s --no-wait-for-groups"]
             periodSeconds: 2
             timeoutSeconds: 90
             failureThreshold: 100000
