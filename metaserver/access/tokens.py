@@ -120,7 +120,7 @@ def parse(text: str) -> Token:
 
 def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> Caller:
     """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
-    digest = hashlib.sha256(text.encode()).digest()
+    digest = hashlib.sha256(text[: TOKEN_BYTES_MAX + 1].encode()).digest()  # `parse` refuses a longer text
     token = _IN_USE[digest] = _IN_USE.get(digest) or parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
     bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import errno
+import hashlib
 import json
 import random
 import ssl
@@ -12,6 +13,7 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import jwt
 import pytest
@@ -28,6 +30,7 @@ from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.session import permits
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.protos.lease_times import LEASE_MAX_S
 from keelfs.tls.certificates import make_client, make_missing
 from tests.access.granted import Site, secured
@@ -118,6 +121,12 @@ def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(t
         tokens.verify(text, trusted, "", time.time() + 601, volume="vol")
     with pytest.raises(Denied, match="does not trust"):
         tokens.verify(text, frozenset(), "", time.time(), volume="vol")
+
+
+def test_an_overlong_token_is_not_hashed_whole() -> None:
+    with mock.patch.object(tokens, "hashlib", wraps=hashlib) as seen, pytest.raises(Denied, match="longer"):
+        tokens.verify("x" * (8 << 20), frozenset(), "", time.time(), volume="vol")
+    assert sum(len(call.args[0]) for call in seen.sha256.call_args_list) <= TOKEN_BYTES_MAX + 1
 
 
 async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> None:

@@ -54,7 +54,9 @@ def wait_until_healthy(release: Release, voters: int = 3, groups: int = 1) -> No
     def is_healthy() -> bool:
         status = json.loads(release.keelfs("status", "--json", check=False).stdout or "{}")
         found = [
-            [node["reachable"] for node in one.get("nodes", ()) if node["voter"]] for one in status.get("groups", [status])
+            [node["reachable"] for node in one.get("nodes", ()) if node["voter"]]
+            for one in status.get("groups", [status])
+            if one.get("leader")
         ]
         return found == [[True] * voters] * groups
 

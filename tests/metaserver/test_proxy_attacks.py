@@ -463,7 +463,7 @@ async def test_mounts_return_at_the_full_rate_after_a_failover(monkeypatch) -> N
 
 @pytest.mark.parametrize(("mounts", "first_s"), [(1, 3), (3000, 6), (30_000, 8)])
 async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypatch, mounts: int, first_s: int) -> None:
-    """Early returns took half of the CPU time while all programs waited. The link is in use after 2 s."""
+    """Early returns competed for the CPU while all programs waited. The link is in use after 2 s."""
     monkeypatch.setattr(proxied_sessions, "_LOOK_S", 0)
     near, returns = Mock(is_trusted=Mock(side_effect=[True] * 10 + [False])), []
     sessions = Mock(_sessions=range(mounts), _leader=lambda: None)
