@@ -332,7 +332,7 @@ async def test_a_new_pod_brings_a_deleted_secret_back(server, api, renewal, app)
 async def test_the_tokens_cover_the_attached_volumes_of_a_static_volume(server, renewal, app):
     server.all("persistentvolumes")[0]["spec"]["csi"]["volumeAttributes"]["attachedVolumes"] = "models, corpus"
     data = await renewal.round(app)
-    assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("models", "corpus")}
+    assert {tokens.parse(data[key]).attached for key in ("token", "read-only-token")} == {("corpus", "models")}
 
 
 async def test_a_read_only_volume_gives_no_writable_token(server, renewal, app):

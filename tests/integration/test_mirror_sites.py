@@ -22,6 +22,7 @@ import pytest
 
 from jepsen.founding import start_and_join
 from jepsen.network import Lab, why_not
+from keelfs.base.directory_syncs import sync_directory
 from keelfs.tls.certificates import make_node
 from tests.cluster import keelfs
 from tests.integration.network_lab import NetworkCluster
@@ -149,6 +150,7 @@ def faults(home: Path, rounds: int, *mirrors: Sequence[str]) -> None:
                     writer.more(5)
         print(f"caught up after {max(took):.2f} s at most; files by site: {[len(writer.done) for writer in writers]}")
         assert max(took) <= CATCH_UP_S
+        sync_directory(tops[0] / "site0", strict=True)  # changes under a lease reach the changelog with their write-back
         wanted = last_index(source)
         for copy in copies:
             wait_for(lambda copy=copy: copy.index() >= wanted, "a mirror to have everything")
