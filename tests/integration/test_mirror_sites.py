@@ -23,6 +23,7 @@ import pytest
 from jepsen.founding import start_and_join
 from jepsen.network import Lab, why_not
 from keelfs.base.directory_syncs import sync_directory
+from keelfs.core.access.grant import NODE, Grant, Role, encode
 from keelfs.tls.certificates import make_node
 from tests.cluster import keelfs
 from tests.integration.network_lab import NetworkCluster
@@ -55,6 +56,9 @@ class Site(NetworkCluster):
         options += ["--listen", first.listen, "--peer", first.peer, "--certs", plan.certs]
         keelfs("mirror", "create", *options, network=self.lab.file(first.name))
         start_and_join(plan, self.nodes, self.connect)
+        with self._source.admin(self._source.leader()) as source:
+            for node in plan.nodes[1:]:  # `keelfs cluster add` would do this
+                source.add_grant(encode(Grant(NODE + node.name, Role.MIRROR)))
 
     def index(self) -> int:
         """Of the source, as far as this mirror has come; 0 while nobody leads."""
