@@ -35,7 +35,7 @@ class Token:
 
     def limit_in(self, volume: str) -> Grant:
         """In its own volume, a token never reaches beyond its directory."""
-        if volume != self.limit.volume and (volume in self.attached or ALL_VOLUMES in self.attached):
+        if self.limit.volume not in (volume, ALL_VOLUMES) and (volume in self.attached or ALL_VOLUMES in self.attached):
             return replace(self.limit, volume=volume, path=b"")
         return self.limit
 

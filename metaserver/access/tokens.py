@@ -46,6 +46,7 @@ TYPE: Final = "keelfs+jwt"
 LIFETIME_MAX_S: Final = 24 * 3600
 SKEW_S: Final = 60  # by which the issuer's clock may be ahead
 LABEL: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
+ATTACHED_MAX: Final = 128  # each session keeps its token in memory
 _CHAIN_MAX: Final = 4
 _TIME_MAX_S: Final = 2**36
 _LOGIN_LABEL: Final = "dashboard"
@@ -222,6 +223,11 @@ def _limit(fields: object) -> Grant:
 def _attached(names: object) -> tuple[str, ...]:
     if not isinstance(names, list) or any(type(name) is not str for name in names):
         raise _MOUNT.invalid("its attached volumes must be a list of names")
+    if len(names) > ATTACHED_MAX:
+        raise Denied(
+            f"a token may name at most {ATTACHED_MAX} attached volumes, and this one names {len(names)}; "
+            "create it for a directory with fewer junctions, or mount with a certificate"
+        )
     try:
         for name in set(names) - {ALL_VOLUMES}:
             require_volume_name(name)

@@ -10,6 +10,7 @@ import json
 import random
 import ssl
 import time
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -112,6 +113,11 @@ def test_a_token_has_one_share_in_all_its_volumes(tmp_path: Path) -> None:
     assert len({owner_of(tokens.verify(text, trusted, "", time.time(), volume=name)) for name in ("vol", "a")}) == 1
 
 
+def test_a_token_for_a_directory_of_all_volumes_stays_in_that_directory(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    assert tokens.parse(signed(tmp_path, attached=["*"], limit=LIMIT | {"volume": "*"})).limit_in("vol").path == b"team"
+
+
 def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(tmp_path: Path) -> None:
     make_missing(tmp_path, "team", (), ())
     trusted, text = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())]), signed(tmp_path)
@@ -121,6 +127,13 @@ def test_a_token_in_use_is_parsed_once_but_its_time_and_authority_always_count(t
         tokens.verify(text, trusted, "", time.time() + 601, volume="vol")
     with pytest.raises(Denied, match="does not trust"):
         tokens.verify(text, frozenset(), "", time.time(), volume="vol")
+
+
+def test_a_token_that_nobody_uses_is_forgotten(tmp_path: Path) -> None:
+    make_missing(tmp_path, "team", (), ())
+    trusted = frozenset([ssl.PEM_cert_to_DER_cert((tmp_path / "ca.crt").read_text())])
+    kept = weakref.ref(tokens.verify(signed(tmp_path), trusted, "", time.time(), volume="vol").token)
+    assert kept() is None
 
 
 def test_an_overlong_token_is_not_hashed_whole() -> None:
@@ -148,6 +161,7 @@ async def test_invalid_tokens_are_refused(holder: Holder, tmp_path: Path) -> Non
         ],
         "longer": [signed(certs, more="x" * 20_000)],
         "attached volumes": [signed(certs, attached=one) for one in ("other", None, [7], [[]], {"a": 1}, [""], ["a/b"])],
+        "at most 128 attached": [signed(certs, attached=[f"v{number}" for number in range(129)])],
         "another service": [signed(certs, aud="other")],
         "does not trust": [signed(tmp_path / "foreign")],
         "client certificate": [signed(certs, "server"), signed(certs, "ca")],

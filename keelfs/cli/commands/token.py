@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import tempfile
@@ -24,7 +23,7 @@ from keelfs.cli.commands import junction
 from keelfs.cli.commands.grant_terms import Terms
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.client.session.token_source import TokenSource
-from keelfs.client.volume_url import VolumeUrl
+from keelfs.client.volume_url import BelowJunction, VolumeUrl
 from keelfs.config.settings import settings
 from keelfs.config.target import server_admin_addresses, settings_for, volume_path
 from keelfs.core.access import grant as grants
@@ -153,9 +152,11 @@ def _ask(token: Token, target: str, addresses: Sequence[str], *, cross: bool) ->
                 return f"the token will be refused, because only an administrator may use --grant, and {token.issuer} is none"
             live = of(token.limit.name)
             if not cross:
-                with contextlib.suppress(ClientError):  # its directory need not exist yet
-                    junction.say_stops("the token", junction.own(client, token.limit.volume, token.limit.path))
+                junction.say_stops("the token", junction.below(client, token.limit.volume, token.limit.path, cross=False))
             return _excess(token, live)
+    except BelowJunction as error:  # not followed: a renewal must also work while the servers cannot tell
+        why = f"this directory is in an attached volume; create the token for {error.respelled(target)}, and mount that URL"
+        raise ClientError(why, exit_code=ExitCode.USAGE) from error
     except ClientError as error:
         return f"the token was not compared with its grant (--offline skips this): {error}"
 
