@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -12,6 +13,7 @@ from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Depart
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
+from tests.waiting import wait_for
 
 FIRST = {"a": True, "b": True, "c": True, "d": False}
 
@@ -24,17 +26,27 @@ def seen(members: str, leader: str = "a") -> admin_pb2.MembersReply:
     return reply
 
 
-@pytest.mark.parametrize(
-    ("members", "is_missed"), [("a b", False), ("a", True), ("a b?", True), ("a b!", True), ("a b~", True), ("", False)]
-)
-def test_only_a_group_with_a_leader_misses_a_vote(monkeypatch: pytest.MonkeyPatch, members: str, is_missed: bool) -> None:
-    monkeypatch.setattr(group_keeper, "client_of", Mock())
-    monkeypatch.setattr(group_keeper.GroupKeeper, "_led", Mock(side_effect=[seen(members) if members else ClientError("lost")]))
+@pytest.mark.parametrize("missing", ["a", "a b?", "a b!", "a b~"])
+def test_a_leader_misses_a_vote_also_while_the_server_is_starting(monkeypatch: pytest.MonkeyPatch, missing: str) -> None:
+    """The check used to wait for the start. If it had met an election before, the node stayed ready for its whole recovery."""
+    ending, led = threading.Event(), Mock(side_effect=ClientError("there is no leader"))
+    for name, value in {"client_of": Mock(), "LOOK_S": 0.001, "_COUNTS_FOR_S": 0}.items():
+        monkeypatch.setattr(group_keeper, name, value)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_led", led)
+    monkeypatch.setattr(group_keeper.GroupKeeper, "_step", lambda _: ending.wait())
     first = Mock(data=Path(), settings=NodeSettings("b", "b:7420", "b:7421", "b:7422"))
-    keeper = group_keeper.GroupKeeper(first, 2, Mock(), Mock())
+    keeper = group_keeper.GroupKeeper(first, 2, Mock(), ending)
     assert keeper.is_missed
-    keeper._check_vote()  # noqa: SLF001
-    assert keeper.is_missed is is_missed
+    keeper.start()
+    try:
+        wait_for(lambda: not keeper.is_missed, "a group without a leader misses no vote")
+        led.side_effect = lambda _: seen(missing)
+        wait_for(lambda: keeper.is_missed, "the new leader misses the vote")
+        led.side_effect = lambda _: seen("a b")
+        wait_for(lambda: not keeper.is_missed, "the vote counts again")
+    finally:
+        ending.set()
+        keeper.join()
 
 
 def test_a_group_follows_the_first_unless_one_of_its_nodes_is_a_member() -> None:

@@ -115,12 +115,18 @@ class GroupKeeper(threading.Thread):
         self._own = client_of(self._made, self._made.told_admin)
 
     def run(self) -> None:
+        """The vote has a thread of its own. A start may take minutes, and a question to a silent node must not delay one."""
+        watching = threading.Thread(target=self._watch_vote, name=f"vote in group {self._group}", daemon=True)
+        watching.start()
+        self._keep()
+        watching.join()
+
+    def _keep(self) -> None:
         told, settled_s = "", time.monotonic()
         with closing(self._own):
             while not self._ending.is_set():
                 trouble, is_settled = "", False
                 try:
-                    self._check_vote()
                     is_settled = self._step()
                 except (ClientError, OSError) as error:
                     trouble = str(error)
@@ -136,14 +142,18 @@ class GroupKeeper(threading.Thread):
                     _log.warning("a Raft group is not complete on this node", group=self._group, reason=(told := trouble))
                 self._ending.wait(_HURRY_S if is_young and not is_settled else LOOK_S)
 
-    def _check_vote(self) -> None:
-        layout = self._first.layout
-        if self.process and self._made.peer and layout.role(self._group) and time.monotonic() >= self._counts_until_s:
-            try:
-                self.is_missed = not group_rules.counts(self._made.name, self._led(layout))
-                self._counts_until_s = 0.0 if self.is_missed else time.monotonic() + _COUNTS_FOR_S
-            except ClientError:
-                self.is_missed = False  # a lost group must not take the others out of service
+    def _watch_vote(self) -> None:
+        while self.process is not None and self._made.peer and not self._ending.is_set():
+            layout = self._first.layout
+            if layout.role(self._group) and time.monotonic() >= self._counts_until_s:
+                try:
+                    self.is_missed = not group_rules.counts(self._made.name, self._led(layout))
+                    self._counts_until_s = 0.0 if self.is_missed else time.monotonic() + _COUNTS_FOR_S
+                except ClientError:
+                    self.is_missed = False  # a lost group must not take the others out of service
+                except Exception:
+                    _log.exception("a bug has interrupted the check of this node's vote", group=self._group)
+            self._ending.wait(LOOK_S)
 
     def _step(self) -> bool:
         """Returns whether there was nothing to do. Raises ClientError, OSError."""
