@@ -126,6 +126,8 @@ def test_foreign_arguments_do_not_touch_a_published_volume(scene: Scene) -> None
         ("StageVolume", "b", {"volume_id": "a", "staging_target_path": "/staged/a"}, StatusCode.ALREADY_EXISTS),
         ("PublishVolume", "a", {"readonly": True}, StatusCode.ALREADY_EXISTS),
         ("PublishVolume", "b", {"volume_id": "a", "staging_target_path": "/staged/a"}, PRECONDITION),  # one handle, two paths
+        ("StageVolume", "a", {"given": {"attachedVolumes": "*"}}, StatusCode.ALREADY_EXISTS),
+        ("PublishVolume", "a", {"given": {"attachedVolumes": "*"}}, PRECONDITION),  # one handle, two tokens
         ("PublishVolume", "b", {"target_path": str(target)}, StatusCode.ALREADY_EXISTS),
         ("PublishVolume", "a", {"target_path": str(foreign)}, StatusCode.ALREADY_EXISTS),
         ("PublishVolume", "a", {"staging_target_path": "/staged/b"}, PRECONDITION),

@@ -268,7 +268,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
 def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged) -> None:
     """Options and settings may differ: they can change while a volume is in use, and a restarted kubelet stages it again."""
-    is_same_use = (staged.staging_path, staged.mode) == (asked.staging_path, asked.mode)
+    is_same_use = (staged.staging_path, staged.mode, record.attached) == (asked.staging_path, asked.mode, wanted.attached)
     if not is_same_use or record.directory_of(staged) != wanted.directory_of(asked):
         why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
         raise CsiError(StatusCode.ALREADY_EXISTS, why)
@@ -276,8 +276,8 @@ def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged)
 
 def _require_same_directory(record: Record, staged: Staged, asked: VolumeAttributes) -> None:
     """The message does not name the other directory, which may be another tenant's."""
-    if record.directory_of(staged) != (asked.volume, asked.path):
-        why = "this node has mounted another directory under the same volumeHandle; give each PersistentVolume its own handle"
+    if (*record.directory_of(staged), record.attached) != (asked.volume, asked.path, asked.attached):
+        why = "this node has mounted other directories under the same volumeHandle; give each PersistentVolume its own handle"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
