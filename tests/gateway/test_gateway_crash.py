@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
+from keelfs.base.errors import FsError
 from keelfs.client.files.namespace import STAGED
 from keelfs.gateway import tree as tree_module
+from keelfs.gateway.webdav import changes
 from keelfs.gateway.webdav.changes import always
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster
@@ -90,3 +94,27 @@ async def test_link_and_rename_leave_together_during_other_uploads_and_listings_
             assert ([*await tree.members(top, 10)], len(everything_in(folder))) == ([b"k"], count)
     finally:
         await client.close()
+
+
+@pytest.mark.parametrize("name", ["copied", "new"])
+async def test_a_move_across_a_junction_keeps_what_is_written_meanwhile(
+    keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (folder / "d").mkdir()
+    (folder / "d/copied").write_text("old")
+    publish = changes.publish
+
+    async def publish_and_write(*arguments: Any) -> None:
+        await publish(*arguments)
+        await asyncio.to_thread((folder / "d" / name).write_text, "written meanwhile")
+
+    client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
+    try:
+        tree = tree_module.Tree(client)
+        monkeypatch.setattr(tree, "move", AsyncMock(side_effect=FsError(errno.EXDEV)))
+        monkeypatch.setattr(changes, "publish", publish_and_write)
+        with pytest.raises(FsError, match="has changed during the move"):
+            await changes.move(tree, (b"d",), await tree.find((b"d",)), (b"e",), replace=False)
+    finally:
+        await client.close()
+    assert [(folder / path).read_text() for path in (f"d/{name}", "e/copied")] == ["written meanwhile", "old"]

@@ -8,8 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
+from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Condition, File, Names, Tree
 
@@ -42,15 +45,15 @@ async def _copy_properties(tree: Tree, source: Attr | None, target: Attr) -> Non
         await tree.set_attribute(target, PROPERTIES, properties)
 
 
-async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = always) -> None:
-    """A directory goes with all that it holds."""
+async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = always, *, below: Condition = always) -> None:
+    """A directory goes with all that it holds. `condition` is for a file, and `below` for the files in a directory."""
     parent = await parent_of(tree, names)
     if not is_directory(attr):
         await tree.remove(parent, names[-1], condition)
         return
     for name, member in (await tree.members(attr, MEMBERS_MAX)).items():
         # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
-        await asyncio.create_task(remove(tree, (*names, name), member))
+        await asyncio.create_task(remove(tree, (*names, name), member, below, below=below))
     await tree.remove_directory(parent, names[-1])
 
 
@@ -78,18 +81,37 @@ async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace:
             raise
         if target[: len(source)] == source:
             raise FsError(errno.EINVAL, "the source holds the destination") from error
-        await copy(tree, attr, target, condition, deep=True)
-        await remove(tree, source, attr)
+        await _move_by_copying(tree, source, attr, target, condition)
 
 
-async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
-    """Files share their blocks."""
+async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition) -> None:
+    """Removes only what it has copied, and stops at a file that somebody has added or changed meanwhile."""
+    versions: dict[int, int] = {}
+
+    def note(file: Attr) -> None:
+        if len(versions) >= MEMBERS_MAX:
+            raise FsError(errno.ENOSPC, f"a move across a junction takes at most {MEMBERS_MAX} files; move it in parts")
+        versions[file.ino] = data_version_of(file)
+
+    async def is_copied(file: Attr | None) -> None:
+        if file is not None and versions.get(file.ino) != data_version_of(file):
+            raise FsError(errno.ENOTEMPTY, "the source has changed during the move; keep the destination, and move the rest")
+
+    await copy(tree, attr, target, condition, deep=True, note=note)
+    await remove(tree, source, attr, is_copied, below=is_copied)
+
+
+async def copy(
+    tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool, note: Callable[[Attr], None] = lambda _: None
+) -> None:
+    """Files share their blocks. `note` gets each one as it is copied."""
     parent = await parent_of(tree, target)
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
         for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
-            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True))  # as in `remove`
+            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True, note=note))  # as in `remove`
         return
     with await tree.open(attr) as source, await tree.unnamed(parent) as file:
+        note(source.attr)
         await file.append_from(source, 0, source.size)
         await publish(tree, file, target, attr, condition)
