@@ -130,8 +130,6 @@ class Lessor:
         began_s = self.clock()
         if stream.collected_until_s > began_s:
             raise FsError(errno.EAGAIN, "the session asks for too many leases")
-        if asked.partial:
-            entries_max = min(entries_max, footprint.WHOLE_ENTRIES_MAX)
         try:
             found, files = records.collect(self.txn, directory, entries_max, partial(self._is_free, stream))
             return _with_records(found), files

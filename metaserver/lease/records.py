@@ -13,15 +13,13 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Final
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, footprint, keys
 from keelfs.core.context import load_known
 from keelfs.core.errors import FsError
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_TYPE, NAME_MAX, Inode
 from keelfs.core.tree.directory import find
 from keelfs.core.txn import ReadTxn
 
-#: Collecting this many entries keeps the leader busy for about 0.1 s.
-ENTRIES_MAX: Final = 8192
 BYTES_MAX: Final = 4 << 20
 #: A load ends after so many records, or bytes of them. It lists NAMES_MAX names, which costs about as much as one change.
 LOAD_RECORDS_MAX: Final = 1024
@@ -36,7 +34,7 @@ def collect(
 ) -> tuple[dict[bytes, bytes], list[Inode]]:
     """The records by key, and the files among them. `is_free`: whether the lease may cover a file. Raises FsError(EAGAIN) if
     the directory has more than `entries_max` entries or more than BYTES_MAX of records."""
-    entries_max = min(entries_max, ENTRIES_MAX)
+    entries_max = min(entries_max, footprint.WHOLE_ENTRIES_MAX)
     listing = list(islice(txn.scan(keys.listings(directory.ino)), entries_max + 1))
     if len(listing) > entries_max:
         raise FsError(errno.EAGAIN, f"the directory has more than {entries_max} entries")

@@ -417,6 +417,13 @@ async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, mon
     assert ["too many leases" in one.detail for one in answers] == [False, True]
 
 
+async def test_no_mount_gets_a_large_directory_whole(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A request as from release 0.2 used to stop the leader for up to 0.3 s."""
+    monkeypatch.setattr(footprint, "WHOLE_ENTRIES_MAX", 0)
+    [answer] = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root, entries_max=9))])
+    assert (answer.errno, answer.detail) == (errno.EAGAIN, "the directory has more than 0 entries")
+
+
 async def test_a_timestamp_does_not_get_a_change_past_the_lease_of_another(held: Scene) -> None:
     late = pb.Request(seq=100, at_ns=1, create=pb.Create(parent=held.leased, name=b"x", mode=0o644))
     assert (await held.theirs.ask([late]))[0].errno == errno.EAGAIN
