@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import gc
-from unittest.mock import AsyncMock, Mock
+import sys
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 
@@ -13,20 +14,25 @@ from keelfs.client.session.placement import AUTO, Placement
 from keelfs.client.session.standby import Standby
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import parse_address
-from keelfs.metaserver.server import GC_THRESHOLDS
+from keelfs.metaserver import server
 from keelfs.protos import meta_pb2 as pb
 
 
 def test_the_objects_of_new_mounts_do_not_pile_up_for_one_collection() -> None:
-    before, kept, young = gc.get_threshold(), [], []
-    gc.collect(1)
-    gc.set_threshold(*GC_THRESHOLDS)
-    try:
+    before, interval_s, kept, young = gc.get_threshold(), sys.getswitchinterval(), [], []
+
+    def attach_many(_: object) -> None:
         for _ in range(10):
-            kept += [[] for _ in range(20_000)]
+            kept.extend([[] for _ in range(20_000)])
             young.append(len(gc.get_objects(0)) + len(gc.get_objects(1)))
+
+    gc.collect(1)
+    try:
+        with patch.multiple(server, run_server=Mock(), WATCHDOG=MagicMock(), uvloop=Mock(run=attach_many)):
+            server.serve(Mock())
     finally:
         gc.set_threshold(*before)
+        sys.setswitchinterval(interval_s)
     assert max(young) < 100_000
 
 
