@@ -45,6 +45,7 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
 from keelfs.client.files.quota_reservation import QuotaReservation
+from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.junctions.routing import Junctions
 from keelfs.client.junctions.volumes import VolumeClient
@@ -67,7 +68,7 @@ from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.fuseclient.kernel.watchdog import watchdog
 from keelfs.fuseclient.passthrough.copies import CopyLimits
 from keelfs.fuseclient.passthrough.lifetime import passing_through
-from keelfs.fuseclient.storing_status import listing_of, storing_status
+from keelfs.fuseclient.storing_status import StoringStatus, listing_of
 from keelfs.objects.durations import StoreMeter
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import VolumeSettings
@@ -218,12 +219,12 @@ async def _serve_parts(
         write_log=None if worker is None else worker.tree.top.write_log,
     )
     store, data, reservation, _ = parts
-    await stack.enter_async_context(storing_status(config.status_socket, data, meta))
     files = _file_system(config, options, meta, data, reservation)
-    enable_set_aside(
-        meta, data, files, str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket)
-    )
-    meter = await _start_statistics(config, meta, store, data, files, stack)  # they outlast `close`, which may hang
+    status = StoringStatus(VolumeClient(meta, files, files))
+    await stack.enter_async_context(status.serving(config.status_socket))
+    set_aside = SetAsideList(str(config.mountpoint.absolute()), config.status_socket and listing_of(config.status_socket))
+    enable_set_aside(meta, data, files, set_aside)
+    meter = await _start_statistics(config, meta, store, data, files, set_aside, stack)  # they outlast `close`, which may hang
     stack.push_async_callback(files.close)
     follow_settings(meta, parts, files, sync=options.sync)
     _warn_of_new_terms(meta)
@@ -234,7 +235,8 @@ async def _serve_parts(
         operations = SnapshotCalls(files, meta)
     await start_background(config, meta, parts, files, stack, read_only=options.read_only, wrapper=operations)
     if not skips_opens:
-        operations = _with_attached(config, options, VolumeClient(meta, files, operations), parts, stack)
+        operations = tree = _with_attached(config, options, VolumeClient(meta, files, operations), parts, set_aside, stack)
+        status.attached = tree.volumes
     # Not later: once it is mounted, a look at the mountpoint would wait for this process.
     watched = await asyncio.to_thread(os.path.realpath, config.mountpoint) if worker is None else None
 
@@ -257,6 +259,7 @@ def _with_attached(
     options: kernel_mount.MountOptions,
     top: VolumeClient,
     parts: DataParts,
+    set_aside: SetAsideList,
     stack: contextlib.AsyncExitStack,
 ) -> Junctions:
     async def adapt(meta: MetaClient) -> Callable[[FileSystem], Operations]:
@@ -267,7 +270,9 @@ def _with_attached(
         return config.under(meta.terms).squash.wrap
 
     log = None if config.worker is None else config.worker.tree
-    return cross_junctions(config, top, parts, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt)
+    return cross_junctions(
+        config, top, parts, set_aside, stack, read_only=options.read_only, sync=options.sync, log=log, adapt=adapt
+    )
 
 
 def _skips_opens(config: MountConfig, attachment: Attachment, *, is_read_only: bool) -> bool:
@@ -288,14 +293,13 @@ async def _start_statistics(
     store: VolumeStore,
     data: StoreDataPath,
     files: FileSystem,
+    set_aside: SetAsideList,
     stack: contextlib.AsyncExitStack,
 ) -> RequestMeter | None:
     statistics = None
     if config.statistics:
         store.meter = StoreMeter()
-        statistics = Statistics(
-            config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, files.reopening.aside_files
-        )
+        statistics = Statistics(config.mountpoint, config.version, meta, store.meter, data, files.cache.dirs, set_aside)
         stack.callback(Reporter(statistics).close)
         await stack.enter_async_context(endpoint.serving(config.statistics_socket, statistics))
     for exporter in config.exporters:

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.local_socket import listening
+from keelfs.base.tasks import result_of
 
 if TYPE_CHECKING:
-    from keelfs.client.data.data_path import StoreDataPath
-    from keelfs.client.session.meta_api import MetaApi
+    from keelfs.client.junctions.volumes import AttachedVolumes, VolumeClient
 
 INTERVAL_S: Final = 1.0
 
@@ -32,29 +32,40 @@ def listing_of(socket: Path) -> Path:
     return socket.with_suffix(".aside")
 
 
-async def _store(data: StoreDataPath, meta: MetaApi) -> tuple[int, bool]:
-    """Wait until all changes so far are durable. Returns the number of files that failed, and whether changes are lost."""
-    failed = await data.store()
-    try:
-        if (settled := meta.settled()) is not None:
-            await settled
-    except FsError:
-        return failed, True
-    return failed, False
+class StoringStatus:
+    """For the mounted volume, and for the `attached` ones once the mount can cross junctions."""
 
+    def __init__(self, top: VolumeClient) -> None:
+        self.attached: AttachedVolumes | None = None
+        self._top = top
 
-def storing_status(path: Path | None, data: StoreDataPath, meta: MetaApi) -> AbstractAsyncContextManager[None]:
-    """Serve the status at `path`, if there is one."""
+    def serving(self, path: Path | None) -> AbstractAsyncContextManager[None]:
+        """Serve the status at `path`, if there is one."""
+        return listening(path, self._answer, "`keelfs umount` cannot see what is stored")
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        storing = asyncio.ensure_future(_store(data, meta))
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        storing = asyncio.ensure_future(self._store())
         done = False
         while not done:
             done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
-            files, size = data.unsaved()
+            clients = [self._top, *(() if self.attached is None else (*self.attached.open.values(), *self.attached.ending))]
+            files, size = map(sum, zip(*(one.files.cache.data.unsaved() for one in clients), strict=True))
             failed, lost = storing.result() if done else (0, False)
-            line = {"files": files, "bytes": size, "connected": meta.connected, "done": done, "failed": failed, "lost": lost}
+            connected = all(one.meta.connected for one in clients)
+            line = {"files": files, "bytes": size, "connected": connected, "done": done, "failed": failed, "lost": lost}
             writer.write(json.dumps(line).encode() + b"\n")
             await writer.drain()
 
-    return listening(path, answer, "`keelfs umount` cannot see what is stored")
+    async def _store(self) -> tuple[int, bool]:
+        """Wait until all changes so far are durable. Returns the number of files that failed, and whether changes are lost."""
+        failed = []
+
+        async def store(client: VolumeClient) -> None:
+            failed.append(await client.files.cache.data.store())
+            await result_of(client.meta.settled())
+
+        try:
+            await (store(self._top) if self.attached is None else self.attached.sync(store))
+        except FsError:
+            return sum(failed), True
+        return sum(failed), self.attached is not None and self.attached.has_lost

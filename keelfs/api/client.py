@@ -26,6 +26,7 @@ from keelfs.client.assembly import (
     start_data_path,
 )
 from keelfs.client.files.access_times import NOATIME, RELATIME
+from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem, Options
 from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
@@ -63,8 +64,10 @@ class Client:
         )
         top = self.top = FileSystem(meta, parts.data, options, reservation=parts.reservation)
         stack.push_async_callback(top.close)
+        set_aside = SetAsideList(str(config.url))
+        enable_set_aside(meta, parts.data, top, set_aside)
         self.files = cross_junctions(
-            config, VolumeClient(meta, top, top), parts, stack, read_only=self.is_read_only, refusal=refusal
+            config, VolumeClient(meta, top, top), parts, set_aside, stack, read_only=self.is_read_only, refusal=refusal
         )
         #: What ACLs have allowed, by encoded attributes, caller and mask. A change of an ACL changes the attributes.
         self.permitted: Recent[tuple[bytes, Caller, int], bool] = Recent(_PERMITTED_MAX)
@@ -79,7 +82,6 @@ class Client:
             read_only = config.read_only or meta.terms.read_only
             parts = await start_data_path(config, meta, stack, f"process {os.getpid()}", read_only=read_only)
             client = cls(config, meta, parts, stack, refusal)
-            enable_set_aside(meta, parts.data, client.top, str(config.url))
             follow_settings(meta, parts, client.top, sync=False)
             await start_background(config, meta, parts, client.top, stack, read_only=read_only)
             client._stack = stack.pop_all()

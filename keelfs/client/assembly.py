@@ -15,7 +15,6 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.base.bounded import Recent
@@ -36,7 +35,7 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.data.writer import WriteLog
 from keelfs.client.files.access_times import NOATIME
 from keelfs.client.files.quota_reservation import QuotaReservation
-from keelfs.client.files.set_aside import SetAsideFiles
+from keelfs.client.files.set_aside import SetAsideFiles, SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.junctions.routing import Junctions
@@ -149,10 +148,11 @@ async def start_data_path(
 
 
 def enable_set_aside(
-    meta: MetaClient, data: StoreDataPath, files: FileSystem, top: str, listing: Path | None = None
+    meta: MetaClient, data: StoreDataPath, files: FileSystem, listed: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """From now on, set files aside if the volume refuses their changes. `top`, `listing`: see SetAsideFiles."""
-    aside_files = files.reopening.aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, top, listing)
+    """From now on, set files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
+    aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, listed, top or listed.top)
+    files.reopening.aside_files = aside_files
     if isinstance(meta.router, Router):
         meta.router.journal.set_aside_in(aside_files)
     return aside_files
@@ -197,6 +197,7 @@ def cross_junctions(
     config: ClientConfig,
     top: VolumeClient,
     parts: DataParts,
+    set_aside: SetAsideList,
     stack: contextlib.AsyncExitStack,
     *,
     read_only: bool,
@@ -232,7 +233,7 @@ def cross_junctions(
             files = FileSystem(meta, own_parts.data, options, reservation=own_parts.reservation)
             own_stack.push_async_callback(files.close)
             files.cache.handles.count_with(top.files.cache.handles)
-            enable_set_aside(meta, own_parts.data, files, str(meta.url))
+            enable_set_aside(meta, own_parts.data, files, set_aside, str(meta.url))
             follow_settings(meta, own_parts, files, sync=sync)
             operations = files if wrap is None else wrap(files)
             await start_background(own, meta, own_parts, files, own_stack, read_only=only_reads, wrapper=operations)

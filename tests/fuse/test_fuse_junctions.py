@@ -365,6 +365,14 @@ def test_a_tenant_signs_a_token_for_the_attached_volumes_that_it_may_mount(site:
 
 
 @pytest.mark.soak
+def test_a_token_for_a_path_below_a_junction_is_refused_with_the_right_url(site: Site) -> None:
+    name, token = site.attach("j"), site.cluster.home / "below.token"
+    (site.here / "j/team").mkdir()
+    assert f"{site.cluster.url_of(name)}/team" in site.refusal("token", "create", f"{site.url}/j/team", "--out", token)
+    assert not token.exists()
+
+
+@pytest.mark.soak
 def test_an_encrypted_volume_needs_its_key(site: Site) -> None:
     key = site.cluster.home / "volume.key"
     site.cluster.keelfs("volume", "key", "create", key)
@@ -389,6 +397,60 @@ def test_work_in_an_attached_volume_goes_on_while_the_first_group_hangs(site: Si
             os.close(os.open("f", os.O_CREAT | os.O_SYNC | os.O_WRONLY, dir_fd=inside))
             os.unlink("f", dir_fd=inside)
     os.close(inside)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("driver", ["kernel", "pyfuse3"])
+def test_a_sync_of_the_mount_point_makes_attached_volumes_durable(site: Site, driver: str) -> None:
+    site.attach("j")
+    mount = site.cluster.mount("crashing", "--driver", driver, url=site.url)
+    (mount / "j/d").mkdir()
+    root = os.open(mount, os.O_DIRECTORY)
+    for number in range(50):
+        (mount / f"j/d/{number}").write_bytes(bytes(10_000))
+    os.fsync(root)
+    os.close(root)
+    site.cluster.kill_mount("crashing")
+    assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 50
+
+
+@pytest.mark.soak
+def test_a_crash_after_a_move_across_a_junction_keeps_the_files(site: Site) -> None:
+    """The removals used to be durable at once, and the copies a second later."""
+    site.attach("j")
+    site.sh(f"mkdir d; for n in $(seq 20); do head -c 10000 /dev/zero > d/$n; done; sync {site.cluster.mountpoint}")
+    mount = site.cluster.mount("crashing", url=site.url)
+    subprocess.run(["mv", mount / "d", mount / "j"], check=True)
+    site.cluster.kill_mount("crashing")
+    assert [one.read_bytes() for one in (site.here / "j/d").iterdir()] == [bytes(10_000)] * 20
+
+
+@pytest.mark.soak
+def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site) -> None:
+    """The end of the idle session used to swallow the EIO, and `keelfs umount` did not name the file."""
+    name = site.attach("j")
+    site.cluster.mount_patch = "tests.fuse.short_idle"
+    try:
+        mount = site.cluster.mount("away", url=site.url)
+    finally:
+        site.cluster.mount_patch = ""
+    other = site.attach("other")
+    (mount / "j/d").mkdir()
+    (mount / "j/d/f").write_text("mine")
+    with frozen(site.cluster.group_pid("n1", 2)):
+        (mount / "j/d/f").write_text("mine again")
+        os.kill(pid := site.cluster.mounts["away"].pid, signal.SIGSTOP)
+    (site.here / "j/d/f").write_text("theirs")
+    os.kill(pid, signal.SIGCONT)
+    wait_for(lambda: "set aside d/f" in site.cluster.log("away"), "the conflict")
+    os.listdir(mount / "other")
+    wait_for(lambda: not site.sessions(other), "a session that was used later to end", every_s=0.5)
+    root = os.open(mount, os.O_DIRECTORY)
+    assert [errno_of(os.fsync, root) for _ in range(2)] == [errno.EIO, 0]
+    os.close(root)
+    said = site.cluster.keelfs("umount", mount, check=False).stderr
+    site.cluster.mounts.pop("away").wait()
+    assert f"set aside d/f as {site.cluster.url_of(name)}/d/f" in said
 
 
 @pytest.mark.soak

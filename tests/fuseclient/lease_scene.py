@@ -21,6 +21,7 @@ from keelfs.client.assembly import enable_set_aside
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
+from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
@@ -60,7 +61,7 @@ class Mount:
         )
         self.meta, self.data = meta, data
         self.fs = FileSystem(meta, data)
-        self.aside_files = enable_set_aside(meta, data, self.fs, "/mnt")
+        self.aside_files = enable_set_aside(meta, data, self.fs, SetAsideList("/mnt"))
 
     async def find(self, path: str) -> Attr | None:
         return await answer(self.fs.names.lookup(*await self.place(path), USER))

@@ -16,6 +16,7 @@ from test_filesystem_names import answer, make
 from keelfs.base.errors import FsError
 from keelfs.client.assembly import enable_set_aside
 from keelfs.client.attr import Attr, times_of
+from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.lease import journal
 from keelfs.client.operations import AttrChanges
@@ -51,7 +52,7 @@ class Held:
 async def held() -> Held:
     meta = LocalMeta(leases=True)
     made = Held(meta, mount(meta))
-    meta.router.journal.set_aside_in(enable_set_aside(meta, made.fs.cache.data, made.fs, "/mnt"))
+    meta.router.journal.set_aside_in(enable_set_aside(meta, made.fs.cache.data, made.fs, SetAsideList("/mnt")))
     made.top = (await made.fs.names.mkdir(ROOT, b"top", 0o755, 0, USER)).ino
     made.file = await make(made.fs, made.top, b"file")
     await made.written()

@@ -60,7 +60,7 @@ async def set_aside(both: Scene) -> dict[str, bytes | None]:
     """The contents of the files that were set aside, by their paths."""
     await answer(both.one.meta.drained())
     found = {}
-    for path, place in both.one.aside_files.named:
+    for path, place in both.one.aside_files.listed.named:
         is_inside = place.startswith("/mnt/")
         found[path] = await both.two.read(place[5:]) if is_inside else await asyncio.to_thread(Path(place).read_bytes)
     return found
@@ -144,7 +144,7 @@ async def test_new_names_that_are_taken_are_named_in_the_log_and_reported_by_fsy
                     await both.two.write(f"d/{name}", THEIRS)
         with pytest.raises(FsError, match="EIO"):
             await both.one.sync()
-    places = dict(both.one.aside_files.named)
+    places = dict(both.one.aside_files.listed.named)
     assert list(places) == ["d/new", "d/sub", "d/sub/below"]
     assert [await both.two.read(places[path][5:]) for path in ("d/new", "d/sub/below")] == [MINE, OLD]
     assert [await both.one.read(f"d/{name}") for name in ("new", "tmp", "free")] == [THEIRS, THEIRS, OTHER]
@@ -159,7 +159,7 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
             await both.two.unlink("d/f")
             await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
-    private = (await both.two.find(both.one.aside_files.named[0].place.split("/")[2])).fields
+    private = (await both.two.find(both.one.aside_files.listed.named[0].place.split("/")[2])).fields
     assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
 
 
@@ -248,7 +248,7 @@ async def test_a_file_that_the_volume_does_not_take_goes_to_this_machine(both: S
         async with meanwhile(both):
             await both.limit("", bytes=60_000)
     assert await set_aside(both) == {"d/new": MINE * 10}
-    place = Path(both.one.aside_files.named[0].place)
+    place = Path(both.one.aside_files.listed.named[0].place)
     assert not place.is_relative_to("/mnt")
     assert not place.parent.stat().st_mode & 0o066
 

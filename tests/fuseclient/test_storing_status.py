@@ -5,29 +5,41 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from keelfs.admin.mounting.unmounting import Status
+from keelfs.client.junctions.volumes import AttachedVolumes, TreeLog
 from keelfs.fuseclient import storing_status
 
 
-async def test_all_is_stored_only_when_the_servers_have_every_change(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def client(settled: asyncio.Future[None] | None = None, dirty: int = 0) -> Any:
+    data = Mock(store=AsyncMock(return_value=0), unsaved=lambda: (bool(dirty), dirty))
+    files = Mock(cache=Mock(data=data, files={}, handles=Mock(dirs={})), has_lost=False)
+    return Mock(meta=Mock(connected=True, settled=lambda: settled), files=files, close=lambda: settled, has_ended=False)
+
+
+@pytest.mark.parametrize("waiting", ["the mounted volume", "an attached one", "one that is closing"])
+async def test_all_is_stored_only_when_the_servers_have_every_change(
+    home: Path, monkeypatch: pytest.MonkeyPatch, waiting: str
+) -> None:
     monkeypatch.setattr(storing_status, "INTERVAL_S", 0.01)
     settled = asyncio.get_running_loop().create_future()
-
-    async def store() -> int:
-        return 0
-
-    data: Any = SimpleNamespace(store=store, unsaved=lambda: (0, 0))
-    meta: Any = SimpleNamespace(connected=True, settled=lambda: settled)
-    async with storing_status.storing_status(home / "socket", data, meta):
+    slow = client(settled, dirty=7)
+    status = storing_status.StoringStatus(top := slow if waiting == "the mounted volume" else client())
+    volumes = status.attached = AttachedVolumes(top, AsyncMock(return_value=slow), TreeLog())
+    if top is not slow:
+        await volumes.client_of(volumes.named("v"))
+    closing = asyncio.create_task(volumes.close()) if waiting == "one that is closing" else None
+    async with status.serving(home / "socket"):
         reader, writer = await asyncio.open_unix_connection(home / "socket")
-        assert not json.loads(await reader.readline())["done"]
+        assert json.loads(await reader.readline())["bytes"] == 7
         assert not Status(**json.loads(await reader.readline())).stored
+        slow.files.cache.data.unsaved = lambda: (0, 0)
         settled.set_result(None)
         last = json.loads((await reader.read()).splitlines()[-1])
         writer.close()
+    await (closing or volumes.close())
     assert last == {"files": 0, "bytes": 0, "connected": True, "done": True, "failed": 0, "lost": False}

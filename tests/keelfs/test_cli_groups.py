@@ -143,3 +143,16 @@ def test_a_single_server_is_told_how_to_restore_a_lost_group(home: Path) -> None
         assert "first run: keelfs cluster init" in keelfs(*restore, *more, check=False).stderr
     keelfs("cluster", "init", "--data", data, *node)
     keelfs(*restore)
+
+
+@pytest.mark.soak
+def test_down_ends_the_mounts_of_other_volumes_too(home: Path) -> None:
+    """A mount of a URL below a junction is one of them. It used to stay, with changes that it could no longer send."""
+    url = keelfs("up", "-d", home / "keel").stdout.strip().rpartition("/")[0] + "/other"
+    (mount := home / "mnt").mkdir()
+    try:
+        keelfs("format", url, "--store", f"file://{home}/other")
+        keelfs("mount", "-d", url, mount)
+    finally:
+        keelfs("down", home / "keel")
+    assert not mount.is_mount()

@@ -102,8 +102,9 @@ async def test_its_loss_is_reported_after_a_failed_opening(tmp_path: Path) -> No
             assert tree.of_volume("v").records.changes.loss_slot is not None
 
 
-async def test_syncfs_fails_while_its_changes_wait_in_the_records(tmp_path: Path) -> None:
-    """Linux 7.3 and older do not send the request."""
+@pytest.mark.parametrize("call", ["syncfs", "fsyncdir"])
+async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_path: Path, call: str) -> None:
+    """Linux 7.3 and older do not send syncfs."""
     records = open_records(tmp_path, continues=False)
     with contextlib.closing(records.slots):
         records.add("v").writes.file(7).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
@@ -115,7 +116,7 @@ async def test_syncfs_fails_while_its_changes_wait_in_the_records(tmp_path: Path
         )
         junctions.recall(7, "v")
         with pytest.raises(FsError, match="no key"):
-            await junctions.syncfs()
+            await (junctions.syncfs() if call == "syncfs" else junctions.fsyncdir(junctions.root, 1))
 
 
 @pytest.mark.soak

@@ -60,9 +60,9 @@ def _children(process: int) -> Sequence[int]:
 
 
 def _is_of(mount: Mount, volume: VolumeUrl) -> bool:
-    """Whether the mount belongs to this volume. Its source is what the user typed, and need not be a URL."""
+    """Whether the mount belongs to this volume's cluster. Its source is what the user typed, and need not be a URL."""
     try:
         url = VolumeUrl.parse(mount.source)
     except ClientError:
         return False
-    return url.volume == volume.volume and set(url.addresses) <= set(volume.addresses)
+    return set(url.addresses) <= set(volume.addresses)

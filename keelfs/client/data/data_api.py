@@ -119,5 +119,8 @@ class DataPath(Protocol):
     async def store(self) -> int:
         """Flush all dirty data. Returns how many files failed."""
 
+    def unsaved(self) -> tuple[int, int]:
+        """Number of files with dirty data, and its size in bytes."""
+
     async def close(self) -> int:
         """Flush every file and stop. Returns the number of files whose data is lost."""

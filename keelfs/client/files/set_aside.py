@@ -62,20 +62,39 @@ class OpenFiles(Protocol):
     def resume(self, file: OpenFile) -> None: ...
 
 
+class SetAsideList:
+    """What a client has set aside in all its volumes. `top`: its mountpoint or URL. `listing`: a file that gets a line for
+    each file, for `keelfs umount`."""
+
+    def __init__(self, top: str, listing: Path | None = None) -> None:
+        self.top = top
+        self.count = 0  # with those that are lost
+        self.named: deque[SetAside] = deque(maxlen=NAMED_MAX)
+        self._listing = listing
+
+    def add(self, path: str, place: str, why: str) -> None:
+        self.count += 1
+        one = SetAside(_printable(path), _printable(place))
+        self.named.append(one)
+        line = f"set aside {one.path} as {one.place}: {_printable(why)}"
+        _log.error(line)
+        if self._listing is not None and self.count <= NAMED_MAX:
+            with contextlib.suppress(OSError), self._listing.open("a") as listing:
+                print(line, file=listing)
+
+
 class SetAsideFiles:
-    """For one client. `top`: its mountpoint or URL. `listing`: a file that gets a line for each file, for `keelfs umount`."""
+    """For one volume of a client. `top`: the mountpoint or URL of its root."""
 
     def __init__(
-        self, meta: MetaClient, data: StoreDataPath, files: OpenFiles, dirs: DirCache, top: str, listing: Path | None = None
+        self, meta: MetaClient, data: StoreDataPath, files: OpenFiles, dirs: DirCache, listed: SetAsideList, top: str
     ) -> None:
         self.meta = meta
         self.files = files
-        self.count = 0
-        self.named: deque[SetAside] = deque(maxlen=NAMED_MAX)
+        self.listed = listed
         self._data = data
         self._dirs = dirs
         self._top = top.rstrip("/")
-        self._listing = listing
         self._block_bytes = meta.settings.block_bytes
         self._private: dict[int, Name] = {}  # the directories that `private_directory` has made
         self._of_user: dict[int, int] = {}
@@ -122,16 +141,6 @@ class SetAsideFiles:
 
     def place(self, name: Name, names: Mapping[int, Name]) -> str:
         return f"{self._top}/{self.path(name, names)}"
-
-    def report(self, path: str, place: str, why: str) -> None:
-        self.count += 1
-        one = SetAside(_printable(path), _printable(place))
-        self.named.append(one)
-        line = f"set aside {one.path} as {one.place}: {_printable(why)}"
-        _log.error(line)
-        if self._listing is not None and self.count <= NAMED_MAX:
-            with contextlib.suppress(OSError), self._listing.open("a") as listing:
-                print(line, file=listing)
 
     async def private_directory(self, attr: Attr) -> int:
         """A directory at the mount's root for the files of this owner. Only the owner may enter it, because the file's own
@@ -212,16 +221,16 @@ class SetAsideFiles:
             with contextlib.suppress(FsError):
                 parent = name[0] if is_beside else await self.private_directory(draft.attr)
                 await self._to_volume(draft, (parent, aside))
-                self.report(path, self.place((parent, aside), real), draft.reason)
+                self.listed.add(path, self.place((parent, aside), real), draft.reason)
                 return
         problem = ""
         for base in self._local_bases(draft.attr.fields.uid):
             try:
-                self.report(path, await self._to_disk(draft, base, aside), draft.reason)
+                self.listed.add(path, await self._to_disk(draft, base, aside), draft.reason)
                 return
             except OSError as error:
                 problem = str(error)
-        self.count += 1
+        self.listed.count += 1
         _log.error("a file is lost: neither the volume nor this machine takes it", path=path, why=draft.why, here=problem)
 
     async def _to_volume(self, draft: Draft, name: Name) -> None:
@@ -253,7 +262,7 @@ class SetAsideFiles:
             return [_MEMORY]
         own = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "keelfs"
         bases = [_SHARED, own] if os.geteuid() == 0 and uid else [own, _SHARED]  # the owner cannot enter root's home
-        return [one for one in (*bases, _MEMORY) if one.is_absolute() and not one.is_relative_to(self._top or "/")]
+        return [one for one in (*bases, _MEMORY) if one.is_absolute() and not one.is_relative_to(self.listed.top)]
 
     async def _to_disk(self, draft: Draft, base: Path, name: bytes) -> str:
         fields, run = draft.attr.fields, asyncio.to_thread

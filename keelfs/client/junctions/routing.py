@@ -8,7 +8,6 @@ for the real ones before it checks a permission. Without a kernel, the lookup it
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import time
@@ -17,6 +16,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
@@ -41,6 +41,7 @@ _Show = Callable[[Volume, Any], Any]
 _PARTS: Final = PART_OF | {"clone": "names", "link_over": "names", "open_own": "io", "by_name": "listings"}
 #: Calls with a second inode, and its place among the arguments after the first.
 _SECOND: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
+_MOVERS_MAX: Final = 4096
 
 
 def _method(client: VolumeClient, name: str) -> Any:
@@ -68,6 +69,7 @@ class Junctions:
         self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
         self._top = top
         self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        self._moved_to: Recent[int, set[Volume]] = Recent(_MOVERS_MAX)  # by process: the targets of its refused renames
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
@@ -91,6 +93,7 @@ class Junctions:
         shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
         calls: dict[str, Any] = {name: partial(self._call, name, shows.get(name, _unchanged)) for name in _PARTS}
         calls |= {name: partial(self._call_for_two, name) for name in _SECOND}
+        calls |= {name: partial(self._remove, name) for name in ("unlink", "rmdir")}
         own = ("lookup", "getxattr", "release", "opendir", "readdir", "releasedir")
         self._use(calls | {name: getattr(self, f"_{name}") for name in own})
         self.lease_left_s = lambda: 0.0  # a driver does not know for which volume it asks
@@ -145,6 +148,9 @@ class Junctions:
         other, _, rest[at] = await self.volumes.reach(rest[at])
         first = await self.volumes.reach(ino)
         if first[0] is not other:
+            if name == "rename":
+                pid = rest[-1].pid
+                self._moved_to.put(pid, {other, *(self._moved_to.get(pid) or ())})
             raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
         return await result_of(self._call_at(first, name, _unchanged, *rest))
 
@@ -190,6 +196,18 @@ class Junctions:
         if self.volumes.kernel is None and found.ino in self.volumes.junctions:
             return await result_of(self.attributes.getattr(found.ino, None))
         return found
+
+    def _remove(self, call: str, parent: int, name: bytes, caller: Caller) -> Any:
+        """After EXDEV, `mv` copies and then removes. A crash must not lose the copy once the original is gone."""
+        if (targets := self._moved_to.get(caller.pid)) is None:
+            return self._call(call, _unchanged, parent, name, caller)
+        return self._call_later(self._after_copies(targets, parent), call, _unchanged, [name, caller], {})
+
+    async def _after_copies(self, targets: set[Volume], parent: int) -> tuple[Volume, VolumeClient, int]:
+        for volume in targets - {(await self.volumes.reach(parent))[0]}:
+            if volume.client is not None:
+                await result_of(volume.client.meta.settled())
+        return await self.volumes.reach(parent)
 
     def _getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
         """Commands ask for these two, to find the volume of a path (config/target.py)."""
@@ -330,22 +348,16 @@ class Junctions:
         return self._call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
+        """That of the root covers all volumes: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not send."""
+        if self._is_routing and ino == self.root:
+            return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
         return self._call_on_directory("fsyncdir", _unchanged, ino, fh)
 
     async def syncfs(self) -> None:
-        """Of all volumes, even if one fails."""
-        if not self._is_routing:
+        if self._is_routing:
+            await self.volumes.sync(lambda client: client.operations.syncfs())
+        else:
             await result_of(self._top.operations.syncfs())
-            return
-        syncing = [result_of(client.operations.syncfs()) for client in self._clients()]
-        for outcome in await asyncio.gather(
-            *syncing, *map(self._sync_inherited, self.volumes.log.unsaved()), self.volumes.closed(), return_exceptions=True
-        ):
-            if isinstance(outcome, BaseException):
-                raise outcome
-
-    async def _sync_inherited(self, name: str) -> None:
-        await result_of((await self.volumes.client_of(self.volumes.named(name))).operations.syncfs())
 
 
 def _kept(arguments: Sequence[Any]) -> list[Any]:

@@ -5,6 +5,7 @@ Rules
    never holds the parent's lock in the kernel while a volume is away. The first call about the root opens the volume.
  - A client shows a volume at one junction, because the kernel allows a directory only one name. Others give ELOOP.
  - A volume without open files closes after IDLE_S, or when more than OPEN_MAX are open. Its next call opens it again.
+   It stays open until its changes are durable, and until an fsync has reported their loss.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import errno
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
@@ -134,6 +135,7 @@ class AttachedVolumes:
         self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
         self.open: dict[Volume, VolumeClient] = {}  # without the top
+        self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
         self.has_lost = False  # written data of an attached volume
         self._start = start
@@ -267,6 +269,7 @@ class AttachedVolumes:
             for volume, one in self.open.items()
             if not (volume.calls or one.files.cache.files or one.files.cache.handles.dirs)
             and (one.meta.connected or one.meta.sender.error is not None)
+            and (one.meta.router is None or one.meta.router.is_settled())
         ]
         return sorted(found, key=lambda volume: volume.used_s)
 
@@ -282,7 +285,8 @@ class AttachedVolumes:
         self._watching = None
 
     def _close(self, volume: Volume) -> None:
-        volume.client, volume.closing = None, asyncio.create_task(self._end(volume, self.open.pop(volume)))
+        self.ending.add(client := self.open.pop(volume))
+        volume.client, volume.closing = None, asyncio.create_task(self._end(volume, client))
 
     async def _end(self, volume: Volume, client: VolumeClient) -> None:
         assert client.close is not None
@@ -291,6 +295,7 @@ class AttachedVolumes:
             await client.close()
         finally:
             self.has_lost |= client.files.has_lost
+            self.ending.discard(client)
             self.allow_caching(volume, allowed=True)
             volume.closing = None
 
@@ -307,9 +312,24 @@ class AttachedVolumes:
         await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
         for volume in list(self.open):
             self._close(volume)
-        await self.closed()
+        await self._closed()
 
-    async def closed(self) -> None:
+    async def sync(self, call: Callable[[VolumeClient], Any]) -> None:
+        """Make a call to each volume that may have unsaved changes, the top too. Raises the first error when all have ended."""
+
+        async def of_open(client: VolumeClient) -> None:
+            await result_of(call(client))
+
+        async def of_inherited(name: str) -> None:
+            await of_open(await self.client_of(self.named(name)))
+
+        assert self.top.client is not None
+        calls = [*map(of_open, [self.top.client, *self.open.values()]), *map(of_inherited, self.log.unsaved()), self._closed()]
+        for outcome in await asyncio.gather(*calls, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def _closed(self) -> None:
         """Wait for the volumes that are being closed."""
         if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
             await asyncio.wait(closing)

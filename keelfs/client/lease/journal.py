@@ -401,6 +401,11 @@ class Journal:
         reached = self.reached(last)
         return send() if reached is None else asyncio.ensure_future(_after(reached, send))
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether all changes are durable, and `settled` has reported all losses."""
+        return not (self._order or self._unreported)
+
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
         """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and
         once for each inode concerned, so that one program's fsync does not hide the loss from another."""

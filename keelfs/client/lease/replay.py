@@ -201,7 +201,7 @@ class Replay:
         kept = self._note_unmoved(request)
         for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
             if await self._leads_to(real, ino):
-                aside_files.report(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
+                aside_files.listed.add(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
 
     def _forget_if_in_place(self, ino: int) -> None:
         """A rename is about to replace this inode."""
@@ -321,7 +321,7 @@ class Replay:
             why = self._reason(ino, wanted)
             if why and ino not in self._copies and (ino in self._real or ino not in self._directories):
                 self.affected.add(ino)
-                aside_files.report(aside_files.path(name, wanted), aside_files.place(real[ino], real), why)
+                aside_files.listed.add(aside_files.path(name, wanted), aside_files.place(real[ino], real), why)
 
     def _reason(self, ino: int, names: dict[int, Name]) -> str:
         """Why the inode or a directory above it has another name; empty if none has."""

@@ -69,6 +69,9 @@ class Router:
     def settled(self, ino: int) -> asyncio.Future[None] | None:
         return self.journal.settled(ino)
 
+    def is_settled(self) -> bool:
+        return self.journal.is_settled
+
     def drained(self) -> asyncio.Future[None] | None:
         return self.journal.reached(self.journal.last)
 

@@ -13,7 +13,7 @@ from keelfs.base.chance import CHANCE
 from keelfs.base.clock import Clock, LoopClock, Timer
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.files.set_aside import SetAsideFiles
+from keelfs.client.files.set_aside import SetAsideList
 from keelfs.client.lease.router import Router
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.statistics.meter import RequestMeter
@@ -39,13 +39,13 @@ class Statistics:
         store: StoreMeter,
         data: StoreDataPath,
         dirs: DirCache,
-        aside_files: SetAsideFiles | None = None,
+        set_aside: SetAsideList | None = None,
     ) -> None:
         self.mountpoint = mountpoint
         self.meta = meta
         self.dirs = dirs
         self.requests = RequestMeter(data.transfers.fetches, data.transfers.uploads, meta.root)
-        self._aside_files = aside_files
+        self._set_aside = set_aside
         self._version = version
         self._store = store
         self._data = data
@@ -78,15 +78,15 @@ class Statistics:
         report.connected = self.meta.connected
         report.rss_bytes = _rss_bytes()
         report.cpu_s = time.process_time()
-        if self._aside_files is not None:
-            _add_set_aside(report, self._aside_files)
+        if self._set_aside is not None:
+            _add_set_aside(report, self._set_aside)
         return report
 
 
-def _add_set_aside(report: MountReport, aside_files: SetAsideFiles) -> None:
+def _add_set_aside(report: MountReport, set_aside: SetAsideList) -> None:
     """The newest files, as far as the report has room."""
-    report.set_aside_files = aside_files.count
-    for one in reversed(aside_files.named):
+    report.set_aside_files = set_aside.count
+    for one in reversed(set_aside.named):
         report.set_aside.add(path=_text(one.path), place=_text(one.place))
         if report.ByteSize() > _REPORT_BYTES_MAX:
             del report.set_aside[-1]
