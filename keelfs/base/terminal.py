@@ -55,15 +55,18 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[obje
 
 def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """The same columns, but no cell is wrapped."""
-    widths = [max(map(cell_len, column)) for column in zip_longest(columns, *rows, fillvalue="")]
-
-    def line(row: Sequence[str]) -> str:
-        return "  ".join([cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=False)]).rstrip()
-
+    padded = map(_padded, zip_longest(columns, *rows, fillvalue=""))
+    heading, *lines = ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
     if title:
         out.print(Text(plain(title)))
-    out.print(Text(line(columns), "bold"))
-    out.print(Segments([Segment("".join([f"{line(row)}\n" for row in rows]))]))
+    out.print(Text(heading, "bold"))
+    out.print(Segments([Segment("\n".join([*lines, ""]))]))
+
+
+def _padded(column: Sequence[str]) -> list[str]:
+    lengths = list(map(len if "".join(column).isascii() else cell_len, column))
+    width = max(lengths)
+    return [cell + " " * (width - length) for cell, length in zip(column, lengths, strict=True)]
 
 
 def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:

@@ -249,7 +249,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
                 trash_bytes=usage.trash.bytes if usage else 0,
                 trash_inodes=usage.trash.inodes if usage else 0,
                 created_ns=volume.created_ns,
-                outdated=bool(referrals.other_home(self._resources, volume.name)),
+                outdated=bool(group and referrals.other_home(resources, volume.name)),
                 slices_doomed=doomed,
                 destroyed=volume.destroyed,
                 loading=volume.loading,

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError, Message
 
+from keelfs.base.paced import paced
 from keelfs.core import reads
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
@@ -83,13 +84,13 @@ class Describer:
             raise Damaged(f"record {record.index} holds no entry") from error
         same = frozenset(record.unchanged)
         positions = itertools.count()
-        for at, (kind, op) in enumerate(operations):
+        async for at, (kind, op) in paced(enumerate(operations)):
             errno = record.errnos[at] if at < len(record.errnos) else 0
             number = record.numbers[at] if at < len(record.numbers) else 0
             is_batch = kind == "create_files" and bool(op.files)
             unchanged = at in same and (is_batch or _is_about_inode(op))
             is_shown = not (self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING))
-            for part in _parts(op) if is_batch and not (errno or unchanged) else [_Part(kind, op, number)]:
+            async for part in paced(_parts(op) if is_batch and not (errno or unchanged) else [_Part(kind, op, number)]):
                 position = next(positions)
                 if is_shown and (change := await self._change(record, at, entry, part)) is not None:
                     change.item, change.errno, change.unchanged = position, errno, unchanged

@@ -12,6 +12,7 @@ import errno
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from keelfs.base.paced import paced
 from keelfs.core import machine, reads
 from keelfs.core.cluster import mirror, moves
 from keelfs.metaserver.access.policy import Denied
@@ -36,7 +37,6 @@ READERS_RESERVED: Final = 16  # of them, for mirrors and administrators
 HEARTBEAT_S: Final = 1.0
 GATHER_S: Final = 0.02
 _CHANGES_MAX: Final = 500
-_TURN_CHANGES: Final = 32
 
 
 class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
@@ -117,20 +117,15 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
                 yield self._changes([], after, digest)
                 continue
             found: list[changelog_pb2.Change] = []
-            for at, record in enumerate(piece.decode().records):
+            async for record in paced(piece.decode().records):
                 if until is not None and record.index > until:
                     yield self._changes(found, after, digest)
                     return
-                async for change in describer.changes(record):
-                    found.append(change)
-                    if len(found) % _TURN_CHANGES == 0:
-                        await asyncio.sleep(0)
+                found += [change async for change in describer.changes(record)]
                 after, digest = record.index, record.digest
                 if len(found) >= _CHANGES_MAX:
                     yield self._changes(found, after, digest)
                     found = []
-                if at % _TURN_CHANGES == 0:
-                    await asyncio.sleep(0)
             yield self._changes(found, after, digest)
             if until is not None and after >= until:
                 return
