@@ -25,6 +25,7 @@ import keelfs
 from keelfs.client.junctions import volumes
 from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster
+from tests.fuse import late_mount
 from tests.keelfs.test_cli_grant import authority_in
 from tests.waiting import wait_for
 
@@ -429,25 +430,30 @@ def test_a_crash_after_a_move_across_a_junction_keeps_the_files(site: Site) -> N
 def test_a_loss_below_a_junction_is_reported_also_after_an_idle_time(site: Site) -> None:
     """The end of the idle session used to swallow the EIO, and `keelfs umount` did not name the file."""
     name = site.attach("j")
-    site.cluster.mount_patch = "tests.fuse.short_idle"
+    site.cluster.mount_patch = late_mount.__name__
     try:
         mount = site.cluster.mount("away", url=site.url)
     finally:
         site.cluster.mount_patch = ""
     other = site.attach("other")
     (mount / "j/d").mkdir()
+    inside = os.open(mount / "j/d", os.O_DIRECTORY)  # it keeps the session
     (mount / "j/d/f").write_text("mine")
-    with frozen(site.cluster.group_pid("n1", 2)):
-        (mount / "j/d/f").write_text("mine again")
-        os.kill(pid := site.cluster.mounts["away"].pid, signal.SIGSTOP)
-    (site.here / "j/d/f").write_text("theirs")
-    os.kill(pid, signal.SIGCONT)
+    os.fsync(inside)
+    pid = site.cluster.mounts["away"].pid
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit((mount / "j/d/f").write_bytes, late_mount.LATE)
+        wait_for(lambda: "\nState:\tT" in Path(f"/proc/{pid}/status").read_text(), "the mount to stop")
+        with frozen(pid):
+            (site.here / "j/d/f").write_text("theirs")
     wait_for(lambda: "set aside d/f" in site.cluster.log("away"), "the conflict")
+    os.close(inside)
     os.listdir(mount / "other")
     wait_for(lambda: not site.sessions(other), "a session that was used later to end", every_s=0.5)
     root = os.open(mount, os.O_DIRECTORY)
     assert [errno_of(os.fsync, root) for _ in range(2)] == [errno.EIO, 0]
     os.close(root)
+    wait_for(lambda: site.sessions(name) == 1, "the end of the session, after its report", every_s=0.5)
     said = site.cluster.keelfs("umount", mount, check=False).stderr
     site.cluster.mounts.pop("away").wait()
     assert f"set aside d/f as {site.cluster.url_of(name)}/d/f" in said

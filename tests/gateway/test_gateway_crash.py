@@ -96,25 +96,27 @@ async def test_link_and_rename_leave_together_during_other_uploads_and_listings_
         await client.close()
 
 
-@pytest.mark.parametrize("name", ["copied", "new"])
+@pytest.mark.parametrize(("name", "after"), [("copied", "publish"), ("new", "publish"), ("z", "remove")])
 async def test_a_move_across_a_junction_keeps_what_is_written_meanwhile(
-    keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
+    keys: Keys, folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, after: str
 ) -> None:
     (folder / "d").mkdir()
-    (folder / "d/copied").write_text("old")
-    publish = changes.publish
+    for one in ("a", "copied", "z"):
+        (folder / "d" / one).write_text("old")
+    step = getattr(changes, after)
 
-    async def publish_and_write(*arguments: Any) -> None:
-        await publish(*arguments)
+    async def step_and_write(*arguments: Any, **options: Any) -> None:
+        await step(*arguments, **options)
         await asyncio.to_thread((folder / "d" / name).write_text, "written meanwhile")
 
     client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
     try:
         tree = tree_module.Tree(client)
         monkeypatch.setattr(tree, "move", AsyncMock(side_effect=FsError(errno.EXDEV)))
-        monkeypatch.setattr(changes, "publish", publish_and_write)
+        monkeypatch.setattr(changes, after, step_and_write)
         with pytest.raises(FsError, match="has changed during the move"):
             await changes.move(tree, (b"d",), await tree.find((b"d",)), (b"e",), replace=False)
     finally:
         await client.close()
-    assert [(folder / path).read_text() for path in (f"d/{name}", "e/copied")] == ["written meanwhile", "old"]
+    assert [(folder / path).read_text() for path in (f"d/{name}", "e/a")] == ["written meanwhile", "old"]
+    assert (folder / "d/a").exists() == (after == "publish")

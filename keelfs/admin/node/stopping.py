@@ -31,9 +31,9 @@ def stop(directory: Path) -> list[str]:
     ended = []
     supervisor = local_plan.holder(directory / "up.lock")
     own = _children(supervisor) if supervisor is not None else ()
-    mountpoints = [
-        mount.mountpoint for mount in keelfs_mounts() if plan is not None and _is_of(mount, VolumeUrl.parse(plan.url))
-    ]
+    serves = any(local_plan.holder(lock) is not None for lock in locks.values())  # if not, another cluster may have the ports
+    url = None if plan is None else VolumeUrl.parse(plan.url)
+    mountpoints = [mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_of(mount, url, or_other=serves)]
     mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}
     for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
         if pid not in own:
@@ -59,10 +59,10 @@ def _children(process: int) -> Sequence[int]:
     return ()
 
 
-def _is_of(mount: Mount, volume: VolumeUrl) -> bool:
-    """Whether the mount belongs to this volume's cluster. Its source is what the user typed, and need not be a URL."""
+def _is_of(mount: Mount, volume: VolumeUrl, *, or_other: bool) -> bool:
+    """Whether the mount belongs to this volume, `or_other` one of its servers. Its source need not be a URL."""
     try:
         url = VolumeUrl.parse(mount.source)
     except ClientError:
         return False
-    return set(url.addresses) <= set(volume.addresses)
+    return (or_other or url.volume == volume.volume) and set(url.addresses) <= set(volume.addresses)

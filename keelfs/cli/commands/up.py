@@ -82,7 +82,7 @@ def _announce(plan: local_plan.LocalPlan, mountpoint: Path | None, dashboard: bo
 def down(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Directory of `keelfs up` or `keelfs server`.")],
 ) -> None:
-    """Stop what runs in DIR, and unmount its volume. The data stays."""
+    """Stop what runs in DIR, and unmount its volumes. The data stays."""
     from keelfs.admin.node.stopping import stop
 
     ended = stop(Path(os.path.abspath(directory)))

@@ -69,7 +69,7 @@ class Junctions:
         self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
         self._top = top
         self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
-        self._moved_to: Recent[int, set[Volume]] = Recent(_MOVERS_MAX)  # by process: the targets of its refused renames
+        self._moves: Recent[int, tuple[Volume, Volume]] = Recent(_MOVERS_MAX)  # by thread: from where to where
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
@@ -149,8 +149,7 @@ class Junctions:
         first = await self.volumes.reach(ino)
         if first[0] is not other:
             if name == "rename":
-                pid = rest[-1].pid
-                self._moved_to.put(pid, {other, *(self._moved_to.get(pid) or ())})
+                self._moves.put(rest[-1].pid, (first[0], other))
             raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
         return await result_of(self._call_at(first, name, _unchanged, *rest))
 
@@ -198,15 +197,18 @@ class Junctions:
         return found
 
     def _remove(self, call: str, parent: int, name: bytes, caller: Caller) -> Any:
-        """After EXDEV, `mv` copies and then removes. A crash must not lose the copy once the original is gone."""
-        if (targets := self._moved_to.get(caller.pid)) is None:
+        """After EXDEV, `mv` copies all, and then removes. Its first removal waits for the copy, or a crash could lose both."""
+        if (move := self._moves.get(caller.pid)) is None:
             return self._call(call, _unchanged, parent, name, caller)
-        return self._call_later(self._after_copies(targets, parent), call, _unchanged, [name, caller], {})
+        return self._call_later(self._after_copy(caller.pid, move, parent), call, _unchanged, [name, caller], {})
 
-    async def _after_copies(self, targets: set[Volume], parent: int) -> tuple[Volume, VolumeClient, int]:
-        for volume in targets - {(await self.volumes.reach(parent))[0]}:
-            if volume.client is not None:
-                await result_of(volume.client.meta.settled())
+    async def _after_copy(self, pid: int, move: tuple[Volume, Volume], parent: int) -> tuple[Volume, VolumeClient, int]:
+        source, target = move
+        if (await self.volumes.reach(parent))[0] is source:
+            if target.client is not None:  # a closed volume has no unsaved changes
+                await result_of(target.client.meta.drained())
+            if self._moves.get(pid) is move:
+                self._moves.drop(pid)
         return await self.volumes.reach(parent)
 
     def _getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:

@@ -5,7 +5,7 @@ Rules
    never holds the parent's lock in the kernel while a volume is away. The first call about the root opens the volume.
  - A client shows a volume at one junction, because the kernel allows a directory only one name. Others give ELOOP.
  - A volume without open files closes after IDLE_S, or when more than OPEN_MAX are open. Its next call opens it again.
-   It stays open until its changes are durable, and until an fsync has reported their loss.
+   It stays open until its changes are durable, or until an fsync of its root or of the mount point has reported their loss.
 """
 
 from __future__ import annotations
@@ -139,6 +139,7 @@ class AttachedVolumes:
         self.kernel: KernelCache | None = None
         self.has_lost = False  # written data of an attached volume
         self._start = start
+        self._is_closed = False
         self._by_name = {self.top.name: self.top}
         self.log = log
         self._watching: asyncio.Task[None] | None = None
@@ -309,6 +310,7 @@ class AttachedVolumes:
         """Store the data of the attached volumes, and end their sessions."""
         resumed = await asyncio.gather(*(self.client_of(self.named(one)) for one in self.log.unsaved()), return_exceptions=True)
         self.has_lost |= any(isinstance(one, BaseException) for one in resumed)
+        self._is_closed = True
         await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
         for volume in list(self.open):
             self._close(volume)
@@ -324,7 +326,8 @@ class AttachedVolumes:
             await of_open(await self.client_of(self.named(name)))
 
         assert self.top.client is not None
-        calls = [*map(of_open, [self.top.client, *self.open.values()]), *map(of_inherited, self.log.unsaved()), self._closed()]
+        inherited = () if self._is_closed else self.log.unsaved()
+        calls = [*map(of_open, [self.top.client, *self.open.values()]), *map(of_inherited, inherited), self._closed()]
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome

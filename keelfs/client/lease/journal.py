@@ -403,8 +403,8 @@ class Journal:
 
     @property
     def is_settled(self) -> bool:
-        """Whether all changes are durable, and `settled` has reported all losses."""
-        return not (self._order or self._unreported)
+        """Whether all changes are durable, and any loss has been reported, also at the root."""
+        return not self._order and self._unreported.isdisjoint((ANY, self._link.attachment.root))
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
         """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and

@@ -11,8 +11,6 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from keelfs.client.attr import Attr
     from keelfs.gateway.tree import Condition, File, Names, Tree
 
@@ -85,33 +83,40 @@ async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace:
 
 
 async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition) -> None:
-    """Removes only what it has copied, and stops at a file that somebody has added or changed meanwhile."""
-    versions: dict[int, int] = {}
-
-    def note(file: Attr) -> None:
-        if len(versions) >= MEMBERS_MAX:
-            raise FsError(errno.ENOSPC, f"a move across a junction takes at most {MEMBERS_MAX} files; move it in parts")
-        versions[file.ino] = data_version_of(file)
+    """Removes only what it has copied. After a change during the copy it removes nothing, because a repeated move would
+    replace the destination."""
+    copied = await _add_versions(tree, attr, {})
 
     async def is_copied(file: Attr | None) -> None:
-        if file is not None and versions.get(file.ino) != data_version_of(file):
+        if file is not None and copied.get(file.ino) != data_version_of(file):
             raise FsError(errno.ENOTEMPTY, "the source has changed during the move; keep the destination, and move the rest")
 
-    await copy(tree, attr, target, condition, deep=True, note=note)
+    await copy(tree, attr, target, condition, deep=True)
+    if is_directory(attr) and await _add_versions(tree, attr, {}) != copied:
+        raise FsError(errno.ENOTEMPTY, "the source has changed during the move, and nothing was removed; try again")
     await remove(tree, source, attr, is_copied, below=is_copied)
 
 
-async def copy(
-    tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool, note: Callable[[Attr], None] = lambda _: None
-) -> None:
-    """Files share their blocks. `note` gets each one as it is copied."""
+async def _add_versions(tree: Tree, attr: Attr, versions: dict[int, int]) -> dict[int, int]:
+    """The data version of each file in a tree, by inode number."""
+    if is_directory(attr):
+        for member in (await tree.members(attr, MEMBERS_MAX)).values():
+            await asyncio.create_task(_add_versions(tree, member, versions))  # as in `remove`
+    elif len(versions) < MEMBERS_MAX:
+        versions[attr.ino] = data_version_of(attr)
+    else:
+        raise FsError(errno.ENOSPC, f"a move across a junction takes at most {MEMBERS_MAX} files; move it in parts")
+    return versions
+
+
+async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
+    """Files share their blocks."""
     parent = await parent_of(tree, target)
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
         for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
-            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True, note=note))  # as in `remove`
+            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True))  # as in `remove`
         return
     with await tree.open(attr) as source, await tree.unnamed(parent) as file:
-        note(source.attr)
         await file.append_from(source, 0, source.size)
         await publish(tree, file, target, attr, condition)

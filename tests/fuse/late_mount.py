@@ -1,0 +1,25 @@
+"""A mount that closes idle volumes after a second, and stops once before it writes LATE back; see `Process.patch`."""
+
+from __future__ import annotations
+
+import os
+import signal
+from typing import Any
+
+from keelfs.client.junctions import volumes
+from keelfs.client.session.sender import RequestSender
+from keelfs.protos import meta_pb2 as pb
+
+LATE = b"written too late"
+
+
+def patch() -> None:
+    vars(volumes).update(IDLE_S=1.0, _LOOK_S=0.1)
+    write_back, stops = RequestSender.write_back, [signal.SIGSTOP]
+
+    def stop_first(self: RequestSender, request: pb.Request) -> Any:
+        if stops and LATE in request.SerializeToString():
+            os.kill(os.getpid(), stops.pop())
+        return write_back(self, request)
+
+    RequestSender.write_back = stop_first  # type: ignore[method-assign]
