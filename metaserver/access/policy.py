@@ -175,7 +175,10 @@ def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes)
     if not limit.covers(volume, path):
         advice = "mount that directory, or one below it"
         if limit.volume != volume:
-            advice += ". Below a junction, use a new token with --cross-junctions, or a PersistentVolume with attachedVolumes"
+            advice += (
+                f", by a URL of volume {limit.volume!r}. To reach further volumes through junctions, use a new token with"
+                " --cross-junctions, or a PersistentVolume with attachedVolumes"
+            )
         raise Denied(f"the token is for {_place(limit.volume, limit.path)}; {advice}")
     if not limit.admits(address):
         raise Denied(f"the token does not allow the address {address}; create one that does")
