@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.clock import LoopClock
+from keelfs.client.session.redial import AFTER_LOSS
 
 _SLOT_S: Final = 0.02
 _TURNS: Final = 4  # in one iteration of the loop
@@ -45,9 +46,11 @@ class SharedTime(LoopClock):
                 timer.callback()
 
     async def sleep(self, delay_s: float) -> None:
-        """A client sleeps before it dials again. Thousands must not dial in the same iteration of the loop."""
+        """A client sleeps before it dials again. Thousands must not dial in the same iteration of the loop.
+        Longer sleeps end at random times anyway. If they took turns too, a lost stream would wait behind them for a minute."""
         await super().sleep(delay_s)
-        await self.turn()
+        if delay_s <= AFTER_LOSS.max_s:
+            await self.turn()
 
     async def turn(self) -> None:
         """Wait until this process has time to begin something. It never waits for a server, so any number may be under way."""

@@ -137,7 +137,7 @@ class ProxiedSession:
         self._gist: int | None = None  # of the last report that was kept
         self._reported_s = -math.inf
         self._acked_seq = 0  # as the leader was last told
-        self._heartbeat_due_s = -math.inf  # the leader soon closes a new session that it has not heard from
+        self._heartbeat_due_s = -math.inf  # the leader would not keep a session dormant that it has never heard from
         self._heartbeat_s = attached.ttl_ms / 1000 / _HEARTBEATS_PER_TTL if attached is not None else math.inf
 
     @property

@@ -40,7 +40,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.renewals import Renewals
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import REPLACED, Ending
+from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
@@ -125,7 +125,7 @@ class ProxiedSessions:
             self._attaching -= 1
         m = first.attached
         record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
-        return self._add(record, channel, m)
+        return self._add(record, attach.process, channel, m)
 
     @property
     def _is_outdated(self) -> bool:
@@ -149,12 +149,14 @@ class ProxiedSessions:
         root = footprint.find(self._txn, record.root)
         if record.identity != permit.caller.identity or root is None or not permit.subtree.contains(root):
             raise AttachRefused(_NO_LEADER)
-        self._returning[record.session] = proxied = self._add(record, None, None)
+        self._returning[record.session] = proxied = self._add(record, attach.process, None, None)
         return proxied
 
-    def _add(self, record: Session, channel: Channel | None, attached: meta_pb2.Attached | None) -> ProxiedSession:
+    def _add(
+        self, record: Session, process: int, channel: Channel | None, attached: meta_pb2.Attached | None
+    ) -> ProxiedSession:
         if (old := self._sessions.get(record.session)) is not None and old.stream is not None:
-            old.stream.end(REPLACED)
+            old.stream.make_way(process)
         session = LiveSession(record, self._resources.clock(), awaited=False)
         self._sessions[session.id] = proxied = ProxiedSession(self._proxy, session, channel, attached)
         return proxied

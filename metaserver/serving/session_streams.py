@@ -456,6 +456,7 @@ class SessionStreams:
             wall_ns=self._resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
             position=self._resources.position if attach.relayed else None,
         )
+        stream.process = attach.process
         wants_cache = attach.acknowledges and not attach.relayed
         stream.is_uncached = wants_cache and throttle.uncached_until_s > self._clock()
         stream.acknowledges = wants_cache and not stream.is_uncached

@@ -9,7 +9,6 @@ A session that expires becomes dormant (dormant.py), unless it is unused, fenced
 
 Abandoned sessions do not lock new clients out:
  - A client that got no answer asks again with the same secret and gets the same session.
- - A session whose client has sent nothing after attaching expires early.
  - When the table is full, the session that has been silent longest is closed, unless its client would lose something.
  - At the limit of a grant or name, its own abandoned session is closed even then, because a new mount usually replaces it.
 """
@@ -36,7 +35,7 @@ from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
-from keelfs.metaserver.session.endings import DETACHED, EXPIRED, REPLACED, Ending
+from keelfs.metaserver.session.endings import DETACHED, EXPIRED, OVERTAKEN, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
 _log = get_logger(__name__)
 
 CLIENT_CHARS_MAX: Final = 1024
-UNUSED_TTL_S: Final = 10.0  # for a session without a stream whose client has sent nothing after attaching
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
 #: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
 RETURN_S: Final = 0.02
@@ -69,6 +67,7 @@ class LiveSession:
 
     __slots__ = (
         "acked_seq",
+        "attempt",
         "awaited",
         "changed_subtree",
         "client",
@@ -84,6 +83,7 @@ class LiveSession:
         "lease_s",
         "opened_index",
         "permit",
+        "process",
         "reports",
         "root",
         "secret",
@@ -105,6 +105,7 @@ class LiveSession:
         self.identity = record.identity
         self.permit: Permit | None = None  # of its last stream at this leader
         self.acked_seq = record.acked_seq
+        self.process = self.attempt = 0  # as in its last Attach at this leader
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
@@ -385,11 +386,24 @@ class Sessions:
         self.spoke(live)  # it may hold files now, so `open` must not hand it out under another grant
         return live
 
+    def claim(self, session: LiveSession, process: int, attempt: int) -> None:
+        """Accept an attach, unless a later one of its process has arrived first. A busy node may take minutes for an attach
+        that its client has long given up. Raises AttachRefused."""
+        if process == session.process and attempt < session.attempt:
+            raise AttachRefused(OVERTAKEN)
+        session.process, session.attempt = process, attempt
+
+    def refuse_repeated(self, secret: bytes, process: int) -> None:
+        """Raise AttachRefused if this process already uses the session that it has asked for with this secret."""
+        before = self._live.get(self._by_secret.get(secret, 0))
+        if process and before is not None and before.used and before.process == process:
+            raise AttachRefused(OVERTAKEN)
+
     def connect(self, session: LiveSession, stream: Stream) -> None:
         """Make `stream` the session's current stream, and end an older one. Call this once the session's open files are
         known."""
         if session.stream is not None:
-            session.stream.end(REPLACED)
+            session.stream.make_way(stream.process)
         session.stream = stream
         self._note_stream(session)
         self.heard(session)
@@ -453,7 +467,7 @@ class Sessions:
     async def sweep(self) -> None:
         """Close the sessions that have expired, and the dormant ones that cannot be kept."""
         horizon_s = self._clock() - self.ttl_s
-        for session in [live for live in self._live.values() if live.heard_s < horizon_s or not live.used]:
+        for session in [live for live in self._live.values() if live.heard_s < horizon_s]:
             if session.closing or not self._is_overdue(session):
                 continue
             try:
@@ -488,8 +502,7 @@ class Sessions:
         return record is not None and lease_period.random_part(record.secret) in self._opening
 
     def _is_overdue(self, session: LiveSession) -> bool:
-        ttl_s = self.ttl_s if session.used or session.stream is not None else min(self.ttl_s, UNUSED_TTL_S)
-        now_s = self._clock()
+        ttl_s, now_s = self.ttl_s, self._clock()
         if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
             ttl_s = max(ttl_s, session.lease_s)
         if session.awaited and now_s < self._returned_s + RETURNING_S:  # its client may be waiting behind the others

@@ -15,6 +15,7 @@ from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, leaves_reserve, reserves
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
 from keelfs.protos.lease_times import LEASE_S
@@ -94,6 +95,7 @@ class Stream(Outbox):
         self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy
+        self.process = 0  # as in Attach
         self.proxy = ""  # the name of that node
         self.detaching = False  # the client has sent its last frame
         self.lease_ends_s = 0.0  # by the leader's clock: until then, programs may see what the client has cached
@@ -105,6 +107,10 @@ class Stream(Outbox):
         self.reserves_owners = False  # also under quotas of users and groups
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
+
+    def make_way(self, process: int) -> None:
+        """End, because this process has attached a newer stream. A client of release 0.2 knows only REPLACED."""
+        self.end(REPLACED if self.process in (0, process) else TAKEN_OVER)
 
     def awaited_until_s(self, now_s: float) -> float:
         """Until when a change of this moment waits for the client's acknowledgement."""

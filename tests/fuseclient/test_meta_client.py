@@ -436,7 +436,7 @@ async def test_a_new_clusters_volume_with_the_same_numbers_is_another_volume(
 
 
 async def test_a_session_taken_over_by_another_process_is_let_go(service: FakeMeta, client: MetaClient) -> None:
-    service.live.end(pb.End.ABORTED, "replaced")
+    service.live.end(pb.End.ABORTED, "taken-over")
     await until(lambda: not client.connected)
     with pytest.raises(FsError, match=r"EIO.*taken over this session"):
         await client.read(getattr_of())

@@ -16,6 +16,7 @@ import pytest
 from fake_meta_service import FakeMeta
 
 from keelfs.base.errors import ClientError
+from keelfs.client.session import meta_stream
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
@@ -231,12 +232,17 @@ def test_the_file_that_ran_out_is_named(tmp_path: Path) -> None:
     assert files.expired() == ""
 
 
-async def test_a_crowded_node_that_cuts_one_connection_does_not_reject_the_certificate(certificates: Path) -> None:
+@pytest.mark.parametrize(("cuts", "after_s"), [(1, 0.0), (3, 5.0)])
+async def test_a_crowded_node_that_cuts_connections_does_not_reject_the_certificate(
+    certificates: Path, monkeypatch: pytest.MonkeyPatch, cuts: int, after_s: float
+) -> None:
+    """It may cut one at once, and any number after they have waited."""
     connections: list[asyncio.StreamWriter] = []
+    monkeypatch.setattr(meta_stream, "lease_time", lambda: len(connections) * after_s)
 
     async def cut_the_first(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
-        if connections:
+        if len(connections) >= cuts:
             writer.write(MAGIC + framed(pb.ServerFrame(end=pb.End(reason="no-volume")).SerializeToString()))
         connections.append(writer)
         writer.close()

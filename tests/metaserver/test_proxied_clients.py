@@ -152,13 +152,13 @@ async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reas
         assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
 
 
-async def test_an_attach_that_a_proxy_has_refused_may_still_reach_the_leader(site: Site, monkeypatch) -> None:
+async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(site: Site, monkeypatch) -> None:
     """The proxy has lost its link to a frozen leader, which reads the attach later (tests.sim.coherence, seed 34)."""
     proxy, late = site.followers[0], []
 
     async def refused_once(address, attach, *rest):
         if not late:
-            late.append((address, attach, DEADLINE_S, rest[1], bool))
+            late.append((address, attach, DEADLINE_S, rest[1]))
             raise StreamEnded(StreamEnd.LOST, "this node reaches no leader", verdict=True)
         return await open_stream(address, attach, *rest)
 
@@ -167,10 +167,22 @@ async def test_an_attach_that_a_proxy_has_refused_may_still_reach_the_leader(sit
         monkeypatch.setattr(dialer, "open_stream", refused_once)
         meta.connector.reconnect("a test")
         await until(lambda: meta.connector.reconnects, "the stream at another node")
-        stream, *_ = await open_stream(*late[0])
-        await stream.close()
-        await until(lambda: meta.connector.reconnects > 1 or meta.sender.error, "the end of that stream")
+        with pytest.raises(StreamEnded):
+            await open_stream(*late[0])
         await look(meta)
+        assert meta.connector.reconnects == 1
+
+
+async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_resumed(site: Site) -> None:
+    proxy = site.followers[0]
+    async with client(site, proxy, proxy.listen) as meta:
+        await look(meta)
+        attach = meta.session.attach(meta.url.volume, b"", "another")
+        attach.any_node, attach.process, attach.attempt = True, 2, 1
+        stream, *_ = await open_stream(parse_address(proxy.listen), attach, DEADLINE_S, meta.dialer.access)
+        await until(lambda: meta.sender.error, "the client's end")
+        await stream.close()
+        assert "taken over" in str(meta.sender.error)
 
 
 async def test_a_client_leaves_a_proxy_that_grants_no_renewals(site: Site, monkeypatch) -> None:

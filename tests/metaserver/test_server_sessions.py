@@ -10,7 +10,7 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.sessions import IDLE_S, UNUSED_TTL_S, AttachRefused, Sessions
+from keelfs.metaserver.session.sessions import IDLE_S, AttachRefused, Sessions
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.metaserver.bare_stream import bare_stream
@@ -159,17 +159,17 @@ async def test_a_client_that_got_no_answer_gets_the_same_session_again():
     assert len(sessions) == 3
 
 
-async def test_a_session_whose_client_only_attached_is_soon_over():
+async def test_a_client_that_loses_its_first_stream_has_a_whole_time_to_live():
+    """In a crowd, it may need longer than ten seconds for the next one."""
     bench = Bench()
     sessions = await table(bench)
     unused = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
-    silent = await sessions.open(bench.volume.id, bench.volume.root, "host:/mnt")
-    used = await opened(bench, sessions)
-    sessions.connect(silent, bare_stream(volume=silent.volume, session=silent.id))
-    bench.now_s += UNUSED_TTL_S + 1
+    bench.now_s += sessions.ttl_s - 1
     await sessions.sweep()
-    assert [one.id for one in sessions] == [silent.id, used.id]
-    assert unused.id not in [one.id for one in sessions]
+    assert list(sessions) == [unused]
+    bench.now_s += 2
+    await sessions.sweep()
+    assert (list(sessions), len(sessions.dormant)) == ([], 0)
 
 
 async def test_when_the_table_is_full_abandoned_sessions_make_room():

@@ -71,6 +71,38 @@ async def test_a_newer_stream_replaces_the_older(tmp_path):
         assert not (await again.create(b"f")).errno
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "reason"), [(7, 7, "replaced"), (7, 9, "taken-over"), (7, 0, "taken-over"), (0, 9, "replaced")]
+)
+async def test_a_replaced_stream_learns_whether_another_process_has_the_session(tmp_path, old, new, reason):
+    async with serving(tmp_path) as harness:
+        first = await harness.peer(process=old, attempt=5 * bool(old))
+        await harness.peer(
+            session=first.attached.session, secret=first.attached.secret, process=new, attempt=6 if old == new else 0
+        )
+        assert (await first.ending())[:2] == (End.ABORTED, reason)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_path, is_first):
+    """It would end the stream and close the open files. A first attach would open a second session."""
+    async with serving(tmp_path) as harness:
+        peer = await harness.peer(new_secret=b"s" * 32, process=7, attempt=2)
+        ino, number = ino_of(await peer.create(b"open")), peer.attached.session
+        late = meta_pb2.Attach(volume="vol", protocol=1, process=7)
+        late.MergeFrom(
+            meta_pb2.Attach(new_secret=b"s" * 32, attempt=3)
+            if is_first
+            else meta_pb2.Attach(session=number, secret=b"s" * 32, attempt=1)
+        )
+        stranger = harness.stranger()
+        await stranger.send(meta_pb2.ClientFrame(attach=late))
+        assert (await stranger.ending())[:2] == (End.ABORTED, "replaced")
+        assert not (await peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        state = harness.server.leader_state
+        assert (len(state.sessions), state.tables.open_files.count_of_session(number)) == (1, 1)
+
+
 async def test_empty_frames_keep_a_session_alive(tmp_path):
     async with serving(tmp_path, session_ttl_s=0.4) as harness:
         peer = await harness.peer()

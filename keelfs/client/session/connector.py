@@ -166,7 +166,7 @@ class Connector:
         is_planned = last.stays or ended.end is StreamEnd.MOVING
         if not is_planned:
             await last.close()
-        if ended.end is StreamEnd.REPLACED and not self._dialer.recently_abandoned():
+        if ended.end is StreamEnd.TAKEN_OVER:
             raise ClientError("Another process has taken over this session.")
         self._receiver.drop_lease()
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))

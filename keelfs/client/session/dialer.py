@@ -11,18 +11,18 @@
   already: the TLS handshakes of thousands who give up would take the CPU time that their attaches are waiting for.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
-- Two addresses may lead to the same node. A cancelled attempt may then still take effect there and replace the stream that
-  won. So may one whose connection was cut. A proxy may also forward an attach, lose its link, and refuse the client.
-  The leader can still get that attach. `recently_abandoned` distinguishes this from another process that has taken over.
+- An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So attempts have
+  numbers. The leader refuses an older one than that of the session's stream. A newer one costs the client its stream, once.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import secrets
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
-from keelfs.base.clock import Clock
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
@@ -40,7 +40,6 @@ _log = get_logger(__name__)
 SESSION_S: Final = 0.001
 CROWD_MAX_S: Final = 15.0
 _TTL_PART: Final = 1 / 6  # the most that an open connection adds to a wait. Its node may be dead, and the session must last
-ABANDONED_FOR_S: Final = 60.0  # an attempt cancelled longer ago than this cannot take effect any more
 _NO_SESSION: Final = 2**63 - 1  # no session ever has this number. A proxy takes it for one of its own, and asks nobody
 _NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
 
@@ -100,7 +99,6 @@ class Dialer:
         named: Sequence[Address],
         attach_message: Callable[[], pb.Attach],
         access: Access,
-        clock: Clock,
         timeouts: Timeouts,
         placement: Placement,
     ) -> None:
@@ -108,11 +106,11 @@ class Dialer:
         self.placement = placement
         self.standby: Final = Standby(access)
         self.is_proxied = False  # the node in use does not lead
-        self._clock = clock
         self._attach_message = attach_message
         self._timeouts = timeouts
         self._endpoints = Endpoints(named)
-        self._abandoned_at_s = float("-inf")
+        self._process = secrets.randbits(64) | 1  # never 0
+        self._attempts = itertools.count(1)
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
         self._ttl_s = 0.0
@@ -127,12 +125,6 @@ class Dialer:
     def current(self) -> Address | None:
         """The node in use."""
         return self._current
-
-    def recently_abandoned(self) -> bool:
-        return self._clock.time() - self._abandoned_at_s < ABANDONED_FOR_S
-
-    def _note_abandoned(self) -> None:
-        self._abandoned_at_s = self._clock.time()
 
     def learn(self, texts: Iterable[str], sessions: int) -> None:
         """Take a node's list of the cluster, and its number of sessions. Ignores malformed addresses, and those that `access`
@@ -201,8 +193,8 @@ class Dialer:
         return placement.better(self._current, is_proxied=self.is_proxied)
 
     async def _settle(self, found: Found) -> Found:
-        """Resume the new session at a better node. The first attach must not be repeated: if it arrived late, it would open
-        a second session. And a session that was never resumed expires soon after it has lost its stream."""
+        """Resume the new session at a better node. The first attach must not be repeated: if it arrived late at a new
+        leader, it would open a second session."""
         attach = pb.Attach()
         attach.CopyFrom(found.attach)
         attach.session, attach.secret, attach.new_secret = found.attached.session, found.attached.secret, b""
@@ -212,7 +204,6 @@ class Dialer:
                 try:
                     better = await self._attempt(address, attach, self._timeouts.proxy_s + self.crowd_s, None)
                 except StreamEnded as ended:
-                    self._note_abandoned()  # it may have replaced the first stream all the same
                     if ended.pending:  # more handshakes would not help a busy cluster
                         break
                 else:
@@ -274,7 +265,7 @@ class Dialer:
         attach.any_node |= is_proxy
         del attach.open_inodes[:]
         try:
-            stream, *_ = await open_stream(address, attach, timeout_s, self.access, lambda: None)
+            stream, *_ = await open_stream(address, attach, timeout_s, self.access)
         except StreamEnded as ended:
             return "" if ended.end is StreamEnd.SESSION_OVER else str(ended)
         await stream.close()
@@ -291,7 +282,10 @@ class Dialer:
     async def _attempt(self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None) -> Found:
         if last is None and attach.any_node:
             last = self.standby.take(address)
-        stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, self._note_abandoned, last)
+        numbered = pb.Attach()
+        numbered.CopyFrom(attach)
+        numbered.process, numbered.attempt = self._process, next(self._attempts)
+        stream, attached, asked_s = await open_stream(address, numbered, timeout_s, self.access, last)
         return Found(stream, attach, attached, address, asked_s)
 
     async def _outcome(
@@ -314,8 +308,6 @@ class Dialer:
                 if ended.referral:
                     turn.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
                     continue
-                if ended.pending or (ended.verdict and self.placement.takes_any_node):
-                    self._note_abandoned()
                 turn.failed(address, None if ended.hint == avoid else ended.hint)
                 if _decides(ended):
                     return None
@@ -328,7 +320,6 @@ class Dialer:
         """Cancel the remaining attempts. If the service has begun a session for one of them, that session simply expires."""
         if not attempts:
             return
-        self._note_abandoned()
         for task in attempts:
             task.cancel()
         await asyncio.wait(attempts)

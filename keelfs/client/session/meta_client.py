@@ -118,7 +118,7 @@ class MetaClient:
         self.session = session
         self.sender = sender = RequestSender(session, clock, timeouts)
         placement = Placement(node, is_snapshot=url.may_name_snapshot)
-        self.dialer = dialer = Dialer(url.addresses, self._attach_message, access, clock, timeouts, placement)
+        self.dialer = dialer = Dialer(url.addresses, self._attach_message, access, timeouts, placement)
         self.receiver = receiver = FrameReceiver(session, sender, dialer, events, clock)
         self.connector = Connector(url, session, dialer, sender, receiver, events, clock, rng or random.Random(), timeouts)
         self.time = receiver.time

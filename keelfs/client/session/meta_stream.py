@@ -9,7 +9,6 @@ import errno
 import socket
 import ssl
 import struct
-from collections.abc import Callable
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -36,7 +35,7 @@ class StreamEnd(enum.Enum):
     LOST = "lost"  # reconnect and resume the session
     MOVING = "moving"  # the client has found a better node
     SESSION_OVER = "session over"  # attach with a new session
-    REPLACED = "replaced"  # another process has the session
+    TAKEN_OVER = "taken over"  # another process has the session
     NO_VOLUME = "no volume"
     NO_DIRECTORY = "no directory"
     DENIED = "denied"
@@ -50,7 +49,7 @@ _BY_REASON: Final = {
     "no-session": StreamEnd.SESSION_OVER,
     "session-expired": StreamEnd.SESSION_OVER,
     "bad-frame": StreamEnd.SESSION_OVER,  # a bug of ours: sending the same frame again would fail again
-    "replaced": StreamEnd.REPLACED,
+    "taken-over": StreamEnd.TAKEN_OVER,
     "no-volume": StreamEnd.NO_VOLUME,
     "no-subdir": StreamEnd.NO_DIRECTORY,
     "not-a-directory": StreamEnd.NO_DIRECTORY,
@@ -70,6 +69,8 @@ _BY_CODE: Final = {
 
 #: A node that rejects a certificate closes the connection each time. A crowded one does that to a slow connection, once.
 _TRIES_IF_CUT: Final = 2
+#: A node rejects a certificate at once. An overloaded one keeps a connection waiting for seconds before it closes it.
+REJECTED_WITHIN_S: Final = 2.0
 
 
 class StreamEnded(ClientError):
@@ -102,36 +103,25 @@ class StreamEnded(ClientError):
 
 
 async def open_stream(
-    address: Address,
-    attach: pb.Attach,
-    timeout_s: float,
-    access: Access,
-    on_cut: Callable[[], None],
-    last: ClientStream | None = None,
+    address: Address, attach: pb.Attach, timeout_s: float, access: Access, last: ClientStream | None = None
 ) -> tuple[ClientStream, pb.Attached, float]:
     """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
-    `on_cut`: a connection was closed without an answer, and its attach may still take effect. `last`: an earlier stream to
-    this node, whose connection is used if it stays."""
+    `last`: an earlier stream to this node, whose connection is used if it stays."""
     if (why := access.refusal(address)) is not None:
         raise StreamEnded(StreamEnd.DENIED, why)
     tls = access.tls.current() if access.tls is not None else None
     for _ in range(_TRIES_IF_CUT):
-        if (opened := await _open(address, attach, timeout_s, tls, on_cut, last)) is not None:
+        if (opened := await _open(address, attach, timeout_s, tls, last)) is not None:
             return opened
     why = "it does not accept this client's certificate (--tls-cert), or this is not its port for clients"
     raise StreamEnded(StreamEnd.DENIED, f"{_CLOSED}: {why}")
 
 
 async def _open(
-    address: Address,
-    attach: pb.Attach,
-    timeout_s: float,
-    tls: ssl.SSLContext | None,
-    on_cut: Callable[[], None],
-    last: ClientStream | None,
+    address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, last: ClientStream | None
 ) -> tuple[ClientStream, pb.Attached, float] | None:
-    """None: the node has closed a TLS connection without a word."""
-    stream = None
+    """None: the node has closed a TLS connection at once, without a word."""
+    stream, began_s = None, lease_time()
     try:
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
             stream = last if last is not None and last.stays else await ClientStream.connect(address.host, address.port, tls)
@@ -145,9 +135,11 @@ async def _open(
         is_cut = (tls is None or stream is not None) and isinstance(ended.cause, (ConnectionResetError, BrokenPipeError))
         if ended.end is not None or (ended.cause is not None and not is_cut):
             raise explained(ended) from None
-        on_cut()
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
+        if (waited_s := lease_time() - began_s) > REJECTED_WITHIN_S:
+            why = f"{_CLOSED} after {waited_s:.0f} s without an answer; it may be overloaded"
+            raise StreamEnded(StreamEnd.LOST, why, pending=True, reset=True) from None
         return None
     if attached.protocol != PROTOCOL or not attached.session or not attached.root:
         stream.abort()
