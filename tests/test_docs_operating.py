@@ -25,7 +25,7 @@ from keelfs.cli.commands.cluster import image, verify
 from keelfs.cli.commands.observe import requests
 from keelfs.cli.main import make_app
 from keelfs.client.statistics.operation_log import Batch, Operation
-from keelfs.config.settings import Settings
+from keelfs.config.settings import DEFAULTS, Settings
 from keelfs.fuseclient.mount import OPTIONS as MOUNT_OPTIONS
 from keelfs.metaserver.settings import fill
 from keelfs.objects import garbage
@@ -100,7 +100,7 @@ def _starts_with_a_command(words: list[str]) -> bool:
 
 
 def test_help_names_the_default_of_each_setting() -> None:
-    site = Settings.model_construct()
+    site = Settings()
     for name in ("keelfs server", "keelfs mount"):
         for option in COMMANDS[name].params:
             if isinstance(default := getattr(site, option.name, None), str) and default:
@@ -109,9 +109,9 @@ def test_help_names_the_default_of_each_setting() -> None:
 
 def test_the_settings() -> None:
     rows = tables(section("## Settings"))[0]
-    assert [codes(row[0]) for row in rows] == [[name] for name in Settings.model_fields]
+    assert [codes(row[0]) for row in rows] == [[name] for name in DEFAULTS]
     for row in rows:
-        default = Settings.model_fields[codes(row[0])[0]].default
+        default = DEFAULTS[codes(row[0])[0]]
         if default:
             assert codes(row[1]) == ["true" if default is True else default]
 

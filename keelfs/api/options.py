@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Literal, TypedDict, cast
+from typing import Any, Final, Literal, TypedDict, cast
 
 from keelfs.api.errors import OsErrors
 from keelfs.base.quantity import parse_size
@@ -17,7 +17,7 @@ from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.squash import WHO, Squash
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.settings import Settings, settings
+from keelfs.config.settings import DEFAULTS, Settings, read_settings
 from keelfs.objects.key_source import KeySource, forbid_core_dumps
 
 _GROUP_TIMEOUT_S: Final = 2.0
@@ -97,9 +97,9 @@ def config_of(url: str, options: Options) -> Config:
 
 def _settings(options: Options) -> Settings:
     """Read anew for each volume: a notebook changes its environment."""
-    given = {name: value for name, value in options.items() if name in Settings.model_fields}
-    texts = {name: value if isinstance(value, bool) else _text(value) for name, value in given.items()}
-    return settings.__wrapped__().model_copy(update=texts)
+    given = {name: value for name, value in options.items() if name in DEFAULTS}
+    texts: dict[str, Any] = {name: value if isinstance(value, bool) else _text(value) for name, value in given.items()}
+    return replace(read_settings(), **texts)
 
 
 def _text(value: object) -> str:

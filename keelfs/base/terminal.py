@@ -38,7 +38,7 @@ def table_width() -> int:
 
 
 def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    cells = [[plain(str(cell)) for cell in row] for row in rows]
+    cells = list(rows)
     if len(cells) > _ROWS_MAX:
         _print_long_table(title, columns, cells)
         return
@@ -48,12 +48,12 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[obje
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in cells:
-        table.add_row(*map(Text, row))
+        table.add_row(*[Text(plain(str(cell))) for cell in row])
     options = out.options.update(width=table_width(), no_wrap=True, overflow="ignore")  # `print` can only narrow the console
     out.print(Segments(out.render(table, options)))
 
 
-def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """The same columns, but no cell is wrapped."""
     padded = map(_padded, zip_longest(columns, *rows, fillvalue=""))
     heading, *lines = ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
@@ -63,10 +63,14 @@ def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequenc
     out.print(Segments([Segment("\n".join([*lines, ""]))]))
 
 
-def _padded(column: Sequence[str]) -> list[str]:
-    lengths = list(map(len if "".join(column).isascii() else cell_len, column))
-    width = max(lengths)
-    return [cell + " " * (width - length) for cell, length in zip(column, lengths, strict=True)]
+def _padded(column: Sequence[object]) -> list[str]:
+    cells = list(map(str, column))
+    if (whole := "".join(cells)).isascii() and whole.isprintable():
+        width = max(map(len, cells))
+        return [cell.ljust(width) for cell in cells]
+    cells = list(map(plain, cells))
+    width = max(map(cell_len, cells))
+    return [cell + " " * (width - cell_len(cell)) for cell in cells]
 
 
 def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:

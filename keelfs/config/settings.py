@@ -2,17 +2,18 @@
 
 Environment: KEELFS_<NAME>, for example KEELFS_CACHE_SIZE=50GiB. File: TOML, at $KEELFS_CONFIG, else
 ~/.config/keelfs/keelfs.toml, else /etc/keelfs/keelfs.toml; its keys are the names below.
+
+Every command reads them, so this module uses no library: pydantic-settings made each one 0.1 s slower.
 """
 
 from __future__ import annotations
 
 import os
+import tomllib
+from dataclasses import dataclass, fields
 from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
-
-from pydantic import ValidationError
-from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -48,10 +49,9 @@ def config_file() -> Path | None:
 _BARE_RATE_MIN: Final = 100_000
 
 
-class Settings(BaseSettings):
+@dataclass(frozen=True, slots=True)
+class Settings:
     """Every value is text as on the command line (but for switches); the command that uses it parses it."""
-
-    model_config = SettingsConfigDict(env_prefix="KEELFS_", extra="forbid")
 
     listen: str = "127.0.0.1:7420"
     admin: str = ""  # empty: the port after the one of `listen` or of the URL
@@ -79,8 +79,8 @@ class Settings(BaseSettings):
     tls_key: str = ""
     insecure: bool = False  # plain text to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
-    key_file: str = ""  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
-    key_command: str = ""  # prints that key
+    key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
+    key_command: str | None = None  # prints that key
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"
@@ -114,7 +114,7 @@ class Settings(BaseSettings):
         """What to show to the servers at these addresses, host:port each: what an option or the environment names, else what a
         server on this machine has left for its user, else what the file names. Raises ClientError when the parts do not fit."""
         given = ClientTlsFiles.given(self.tls_ca, self.tls_cert, self.tls_key)
-        if any(name in _overrides or os.environ.get(f"KEELFS_{name.upper()}") for name in ("tls_ca", "tls_cert", "tls_key")):
+        if any(name in _overrides or os.environ.get(_variable(name)) for name in ("tls_ca", "tls_cert", "tls_key")):
             return given
         return own_certificates.remembered(map(str, servers)) or given
 
@@ -144,45 +144,62 @@ class Settings(BaseSettings):
         if KEY_VARIABLE in os.environ and "key_file" not in _overrides:
             source = KeySource(text=os.fsencode(os.environ[KEY_VARIABLE]))
         elif self.key_file or self.key_command:
-            source = KeySource(self.key_file and os.path.abspath(self.key_file), self.key_command)
-        elif empty := sorted(self.model_fields_set & {"key_file", "key_command"}):
-            why = f"KEELFS_{empty[0].upper()}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
+            source = KeySource(os.path.abspath(self.key_file) if self.key_file else "", self.key_command or "")
+        elif empty := [name for name in ("key_command", "key_file") if getattr(self, name) is not None]:
+            why = f"{_variable(empty[0])}, or {empty[0]} in the configuration file, is empty; give it a value, or remove it"
             raise ClientError(why, exit_code=ExitCode.USAGE)
         else:
             return None
         forbid_core_dumps()
         return source
 
-    @classmethod
-    def settings_customise_sources(
-        cls,
-        settings_cls: type[BaseSettings],
-        init_settings: PydanticBaseSettingsSource,
-        env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,
-        file_secret_settings: PydanticBaseSettingsSource,
-    ) -> tuple[PydanticBaseSettingsSource, ...]:
-        path = config_file()
-        file = (TomlConfigSettingsSource(settings_cls, path),) if path is not None else ()
-        return (init_settings, env_settings, *file)
+
+DEFAULTS: Final = {field.name: field.default for field in fields(Settings)}
+_SWITCH: Final = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True) | dict.fromkeys(
+    ("0", "false", "f", "no", "n", "off"), False
+)
 
 
-@lru_cache(maxsize=1)
-def settings() -> Settings:
-    """The site's defaults, read once. Raises ClientError when the file or a variable is wrong."""
-    path = config_file()
-    if path is not None and not path.is_file():
-        raise ClientError(
-            f"KEELFS_CONFIG names {path}, which {'is not a file' if path.exists() else 'does not exist'}",
-            exit_code=ExitCode.USAGE,
-        )
+def read_settings() -> Settings:
+    """The site's defaults as they are now. Raises ClientError when the file or a variable is wrong."""
+    given: dict[str, tuple[object, object]] = {}  # by name: the value, and where it stands
+    if (path := config_file()) is not None:
+        given |= {name: (value, path) for name, value in _read_file(path).items()}
+    given |= {name: (text, "environment") for name in DEFAULTS if (text := os.environ.get(_variable(name))) is not None}
+    given |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
+    return Settings(**{name: _checked(name, *found) for name, found in given.items()})
+
+
+#: The same, read once.
+settings: Final = lru_cache(maxsize=1)(read_settings)
+
+
+def _variable(name: str) -> str:
+    return f"KEELFS_{name.upper()}"
+
+
+def _read_file(path: Path) -> dict[str, Any]:
+    if not path.is_file():
+        why = "is not a file" if path.exists() else "does not exist"
+        raise ClientError(f"KEELFS_CONFIG names {path}, which {why}", exit_code=ExitCode.USAGE)
     try:
-        return Settings(**{name: value for name, value in _overrides.items() if name != "token"})
-    except ValidationError as error:
-        wrong = "; ".join(f"{'.'.join(map(str, e['loc']))}: {e['msg']}" for e in error.errors())
-        raise ClientError(f"the configuration is wrong ({path or 'environment'}): {wrong}", exit_code=ExitCode.USAGE) from error
-    except ValueError as error:  # tomllib.TOMLDecodeError
+        return tomllib.loads(path.read_text(encoding="utf-8"))
+    except ValueError as error:  # TOMLDecodeError and UnicodeDecodeError are
         raise ClientError(f"{path} is not valid TOML: {error}", exit_code=ExitCode.USAGE) from error
+
+
+def _checked(name: str, value: object, place: object) -> Any:
+    if name not in DEFAULTS:
+        why = "there is no such setting; correct its name, or remove it"
+    elif isinstance(DEFAULTS[name], bool):
+        if (switch := _SWITCH.get(str(value).lower())) is not None:
+            return switch
+        why = "write true or false"
+    elif isinstance(value, str):
+        return value
+    else:
+        why = "write the value in quotes"
+    raise ClientError(f"the configuration is wrong ({place}): {name}: {why}", exit_code=ExitCode.USAGE)
 
 
 def override(values: Mapping[str, Any]) -> None:
@@ -195,7 +212,7 @@ def override(values: Mapping[str, Any]) -> None:
 def overriding_environment() -> dict[str, str | None]:
     """The same options as variables for a child that runs another command; None unsets one. They stay off its command line,
     which other users can read: a key command may contain a password."""
-    variables: dict[str, str | None] = {f"KEELFS_{name.upper()}": str(value) for name, value in _overrides.items()}
+    variables: dict[str, str | None] = {_variable(name): str(value) for name, value in _overrides.items()}
     outranked = {"key_file": KEY_VARIABLE, "token_file": TOKEN_VARIABLE}
     return variables | {variable: None for name, variable in outranked.items() if name in _overrides}
 

@@ -16,7 +16,7 @@ import re
 import stat
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -91,7 +91,8 @@ def settings_for(target: str) -> Settings:
     except ClientError:  # this user has no runtime directory, and so no mounts
         return site
     names = ("tls_ca",) if site.has_token() else ("tls_ca", "tls_cert", "tls_key", "token_file")
-    return site.model_copy(update={name: getattr(site, name) or files.get(name, "") for name in names})
+    paths: dict[str, Any] = {name: getattr(site, name) or files.get(name, "") for name in names}
+    return replace(site, **paths)
 
 
 def require_mount(path: str | Path, instead: str, target: object = "") -> Mount:

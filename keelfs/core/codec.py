@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Dentry, Ino, Inode, Limits, Session, Settings, Usage, Volume
+from keelfs.core.result import Result
 
 VERSION: Final = 1
 #: The format of the records that leases carry, and of a state until it is raised (keys.FORMAT, cluster/formats.py).

@@ -217,12 +217,12 @@ async def mirrors(visit: Visit) -> Shown:
 
 
 async def changelog(visit: Visit) -> Shown:
-    shown, before = await _chosen(visit), visit.query.text("before")
-    if not (name := shown["volume"]):
-        return shown
-    path = visit.path(name)
+    if not (name := visit.query.text("volume") or (await _chosen(visit))["volume"]):
+        return await _chosen(visit)
+    path, before = visit.path(name), visit.query.text("before")
     wanted = change_search.Wanted(name, path, visit.query.text("search"), Position.parse(before) if before else None)
-    return shown | {"path": path, "found": await visit.ask(questions.CHANGES, wanted)}
+    shown, found = await asyncio.gather(_chosen(visit), visit.ask(questions.CHANGES, wanted))  # each may take half a second
+    return shown | {"volume": name, "path": path, "found": found}
 
 
 class Listed(NamedTuple):

@@ -12,20 +12,19 @@ import contextlib
 import errno
 import json
 import uuid
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import quarantine, reads
+from keelfs.core import reads
 from keelfs.core.cluster import mirror, moves, succession
-from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
-from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.admin import (
     backup_snapshots,
     inode_info,
@@ -42,6 +41,7 @@ from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.move_admin import MoveAdmin
 from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -98,9 +98,10 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
         await self._reported(call=call)
         doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
-        reply, describe = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources)), self._describer()
+        reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
+        describer = VolumeDescriber(self._resources, doomed, reply.volumes.add)
         async for volume in paced(list(reads.volumes(self._txn))):
-            reply.volumes.append(describe(volume, doomed.get(volume.id, 0)))
+            describer.describe(volume)
         return reply
 
     @answering
@@ -225,44 +226,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         doomed = await status.doomed_counts(self._txn)
-        volume = self._find(name)
-        return self._describer()(volume, doomed[volume.id])
-
-    def _describer(self) -> Callable[[Volume, int], admin_pb2.Volume]:
-        """Reads once what all volumes share. The function takes a volume, and the number of its doomed slices."""
-        txn, resources = self._txn, self._resources
-        next_slice, can_snapshot = status.next_slice(txn), backup_snapshots.are_possible(txn)
-        group = resources.config.group if referrals.has_groups(resources) else 0
-        quarantines, cluster = dict(quarantine.all_quarantines(txn)), mirror.owning_cluster(txn, resources.cluster_id())
-
-        def describe(volume: Volume, doomed: int) -> admin_pb2.Volume:
-            usage, held, move = usage_of(txn, volume), quarantines.get(volume.id), moves.NEVER_MOVED
-            with contextlib.suppress(CorruptState):  # fsck lists the volumes before it repairs them
-                move = moves.find(txn, volume.id)
-            return admin_pb2.Volume(
-                name=volume.name,
-                id=volume.id,
-                root=volume.root,
-                settings_json=volume.settings_json,
-                bytes_used=usage.used.bytes if usage else 0,
-                inodes_used=usage.used.inodes if usage else 0,
-                trash_bytes=usage.trash.bytes if usage else 0,
-                trash_inodes=usage.trash.inodes if usage else 0,
-                created_ns=volume.created_ns,
-                outdated=bool(group and referrals.other_home(resources, volume.name)),
-                slices_doomed=doomed,
-                destroyed=volume.destroyed,
-                loading=volume.loading,
-                next_slice=next_slice,
-                quarantine=None if held is None else status.told_quarantine(volume.name, held),
-                can_snapshot=held is None and can_snapshot,
-                has_backup_snapshots=backup_snapshots.exist(txn, volume),
-                group=group,
-                moves=move.moves,
-                owner=move.owner_id(cluster),
-            )
-
-        return describe
+        return VolumeDescriber(self._resources, doomed, admin_pb2.Volume).describe(self._find(name))
 
     # --- junctions ---
 

@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.cli.commands import compact
 from keelfs.client.data.keyring import Keyring
 from keelfs.client.session.id_ranges import SLICES, IdRanges
-from keelfs.config.settings import Settings
+from keelfs.config.settings import read_settings
 from keelfs.core.data import encoding
 from keelfs.core.entry import Item, LeaseIds, SetVolume
 from keelfs.metaserver.replica.writes import Writes
@@ -98,10 +98,10 @@ def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path
 
 @pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND"])
 def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Settings().key_source() is None
+    assert read_settings().key_source() is None
     monkeypatch.setenv(name, "")
     with pytest.raises(ClientError, match=f"{name}, or .* is empty"):
-        Settings().key_source()
+        read_settings().key_source()
 
 
 @pytest.mark.parametrize("reencrypt", [False, True])

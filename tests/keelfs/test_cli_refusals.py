@@ -257,7 +257,8 @@ def fresh(home: Path) -> Path:
         ("cache_size = [", "not valid TOML"),
         ("cache_size = 'lots'", "'lots' is not a size"),
         ("attr_cache = 'x'", "'x' is not a duration"),
-        ("driver = 3", "driver"),
+        ("driver = 3", "driver: write the value in quotes"),
+        ("takeover = 'perhaps'", "takeover: write true or false"),
         (None, "does not exist"),
     ],
 )

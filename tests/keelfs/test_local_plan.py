@@ -10,7 +10,7 @@ import pytest
 from keelfs.admin.node import local_plan
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.base.errors import ClientError
-from keelfs.config.settings import Settings
+from keelfs.config.settings import read_settings
 from keelfs.tls.contexts import own_principal, server_context
 from tests.cluster import keelfs
 
@@ -76,7 +76,7 @@ def test_certificates_and_settings_fit(tmp_path: Path, monkeypatch: pytest.Monke
     assert str(own_principal(settings.tls)) == "node n1"
     made.client_tls.context()
     monkeypatch.setenv("KEELFS_CONFIG", str(made.config))
-    site = Settings()
+    site = read_settings()
     assert site.listen == made.authority
     assert site.tls_files(()) == made.client_tls
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}

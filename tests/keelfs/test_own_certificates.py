@@ -15,7 +15,7 @@ import pytest
 
 from keelfs.config import own_certificates
 from keelfs.config.own_certificates import Note
-from keelfs.config.settings import Settings
+from keelfs.config.settings import read_settings
 from keelfs.tls import certificates
 
 ADDRESS = "127.0.0.1:7420"
@@ -37,19 +37,19 @@ def made() -> Note:
 def test_a_command_finds_the_credentials_of_a_server_by_its_address(home: Path) -> None:
     note = made()
     own_certificates.remember([ADDRESS], note)
-    assert Settings().tls_files([ADDRESS]) == note.files
-    assert Settings().tls_files(["127.0.0.1:1"]) is None
-    assert Settings().access([ADDRESS]).tls is not None
+    assert read_settings().tls_files([ADDRESS]) == note.files
+    assert read_settings().tls_files(["127.0.0.1:1"]) is None
+    assert read_settings().access([ADDRESS]).tls is not None
     own_certificates.forget([ADDRESS], but=note.tls_ca)
-    assert Settings().tls_files([ADDRESS]) == note.files
+    assert read_settings().tls_files([ADDRESS]) == note.files
     own_certificates.forget([ADDRESS])
-    assert Settings().tls_files([ADDRESS]) is None
+    assert read_settings().tls_files([ADDRESS]) is None
 
 
 def test_options_and_the_environment_take_precedence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own_certificates.remember([ADDRESS], made())
     monkeypatch.setenv("KEELFS_TLS_CA", "/other/ca.crt")
-    files = Settings().tls_files([ADDRESS])
+    files = read_settings().tls_files([ADDRESS])
     assert files is not None
     assert files.ca == Path("/other/ca.crt")
 

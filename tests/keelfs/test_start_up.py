@@ -32,3 +32,9 @@ def test_a_mount_loads_nothing_of_administration_or_of_the_server(tmp_path: Path
     words = "mount", "keel://127.0.0.1:1/main", tmp_path
     done = subprocess.run([sys.executable, "-c", code, *words], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
+
+
+def test_a_command_for_volumes_loads_no_operations() -> None:
+    """They would take a tenth of the second in which `volume list` has to show 10,000 volumes."""
+    code = "import sys, keelfs.cli.commands.volume, keelfs.admin.node.all_groups; sys.exit('keelfs.core.entry' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -113,7 +113,7 @@ def _settings(scope: Scope) -> dict[str, Any]:
         with contextlib.suppress(ClientError):  # the findings say why
             if (node := node_settings.read(directory.path)) is not None:
                 nodes[str(directory.path)] = asdict(node)
-    own = settings().model_dump()
+    own = asdict(settings())
     own["key_command"] = own["key_command"] and REDACTED  # it may hold the password of a key service
     return {
         "settings": own,

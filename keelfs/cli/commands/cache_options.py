@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, ClassVar
 
 import typer
@@ -63,8 +63,9 @@ class CacheOptions:
     ] = False
 
     def cache(self) -> CacheSettings:
-        given = {"cache_dir": self.cache_dir, "cache_free": self.cache_free}
-        return settings().model_copy(update={name: text for name, text in given.items() if text}).cache(self.limit_bytes())
+        site = settings()
+        site = replace(site, cache_dir=self.cache_dir or site.cache_dir, cache_free=self.cache_free or site.cache_free)
+        return site.cache(self.limit_bytes())
 
     def limit_bytes(self) -> int:
         return parse_size(self.cache_size or settings().cache_size)

@@ -15,16 +15,19 @@ import struct
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.cluster import moves
-from keelfs.core.context import Context
-from keelfs.core.entry import JoinCatalog, Result, SetGroup, SetPlace
+from keelfs.core.cluster_entry import JoinCatalog, SetGroup, SetPlace
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.naming import require_volume_name
 from keelfs.core.numbers import GROUPS_MAX
+from keelfs.core.result import Result
 from keelfs.core.txn import ReadTxn, WriteTxn
+
+if TYPE_CHECKING:  # commands import this module
+    from keelfs.core.context import Context
 
 FIRST: Final = 1
 NODES_MAX: Final = 256
@@ -198,6 +201,14 @@ def home(txn: ReadTxn, name: str) -> int:
     if here is not None and (listed is None or listed.rank <= here.rank):
         return here.group
     return FIRST if listed is None else listed.group
+
+
+def is_listed_elsewhere(txn: ReadTxn, name: str, own: int) -> bool:
+    """Like `home(txn, name) != own` for a volume of this group, but mostly with a single read. False if damage hides it."""
+    try:
+        return (listed := place(txn, name)) is not None and listed.group != own and home(txn, name) != own
+    except CorruptState:
+        return False
 
 
 def is_outdated(txn: ReadTxn, volume: int) -> bool:

@@ -158,9 +158,12 @@ def decode_space(value: bytes) -> Usage:
 # --- reading ------------------------------------------------------------------------------------------------------------
 
 
+_NO_HEAD: Final = Head()
+
+
 def head(txn: ReadTxn, volume: int, directory: int) -> Head:
     value = txn.get(keys.snapshot_head(volume, directory))
-    return Head() if value is None else decode_head(value)
+    return _NO_HEAD if value is None else decode_head(value)
 
 
 def in_slot(txn: ReadTxn, volume: int, slot: int) -> Snapshot | None:

@@ -1,0 +1,52 @@
+"""The result of an operation. It is apart from entry.py, whose import would slow down every command that decodes a value."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from keelfs.core.model import Inode
+
+#: Locks granted to waiting sessions: (session, seq) of the SetLock that asked for each.
+Granted = tuple[tuple[int, int], ...]
+#: Trash directories in which an entry was added or removed, in their state after that, and the name of the entry.
+Arrivals = tuple[tuple[Inode, bytes], ...]
+#: Inodes that lost a name although the operation did not name them, in their state after that, and the directory of that name.
+Survivors = tuple[tuple[Inode, int], ...]
+
+
+class Result(NamedTuple):
+    """The result of an operation. If `errno` is not 0, only `detail` is set besides. Each operation's module says which fields
+    it sets.
+
+    inode     the inode that the operation concerns, after the operation
+    parent    the directory of the (first) name, after the operation
+    parent2   rename: the target directory, if it is another one
+    other     rename: the inode that was replaced or exchanged, after the operation
+    existed   create: the file already existed
+    first, count   lease: the numbers first .. first + count - 1; elsewhere as documented by the operation
+    arrivals  entries of the trash or of `.snapshots` that came or went: tells the leader which mounts to inform; not stored
+    survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
+    granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
+    mirrored  for a mirrored record: the results of its items
+    damaged   the operation was refused because of damage, which may be on this node only; not stored either
+    files, parents   create_files: all new files, and their directories after the operation; not stored
+    again     the operation was applied before, and this is its stored result
+    """
+
+    errno: int = 0
+    detail: str = ""
+    inode: Inode | None = None
+    parent: Inode | None = None
+    parent2: Inode | None = None
+    other: Inode | None = None
+    existed: bool = False
+    first: int = 0
+    count: int = 0  # type: ignore[assignment]  # hides tuple.count, which is not needed here
+    granted: Granted = ()
+    mirrored: tuple[Result, ...] = ()
+    arrivals: Arrivals = ()
+    survivors: Survivors = ()
+    damaged: bool = False
+    again: bool = False
+    files: tuple[Inode, ...] = ()
+    parents: tuple[Inode, ...] = ()
