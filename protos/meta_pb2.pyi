@@ -195,7 +195,7 @@ class Attach(_message.Message):
     ANY_NODE_FIELD_NUMBER: _builtins.int
     ANY_PROXY_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
-    ATTEMPT_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     subdir: _builtins.bytes
     """path below the volume's root, without leading '/'; empty = the root"""
@@ -233,9 +233,9 @@ class Attach(_message.Message):
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
-    """a random number for all attaches of one process; 0 from release 0.2"""
-    attempt: _builtins.int
-    """counts those attaches. One that arrives after a later one is refused"""
+    """when the client's process started, by its machine's CLOCK_BOOTTIME; 0 from release 0.2"""
+    search: _builtins.int
+    """counts that process's searches for a node. One search may attach at several nodes"""
     @_builtins.property
     def open_inodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """taking up again: inodes this session holds open"""
@@ -269,11 +269,11 @@ class Attach(_message.Message):
         any_node: _builtins.bool = ...,
         any_proxy: _builtins.bool = ...,
         process: _builtins.int = ...,
-        attempt: _builtins.int = ...,
+        search: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "attempt", b"attempt", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

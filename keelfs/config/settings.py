@@ -3,7 +3,7 @@
 Environment: KEELFS_<NAME>, for example KEELFS_CACHE_SIZE=50GiB. File: TOML, at $KEELFS_CONFIG, else
 ~/.config/keelfs/keelfs.toml, else /etc/keelfs/keelfs.toml; its keys are the names below.
 
-Every command reads them, so this module uses no library: pydantic-settings made each one 0.1 s slower.
+Every command reads them, so this module uses no library: importing pydantic-settings made each one noticeably slower.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Settings:
     insecure: bool = False  # plain text to other machines
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
-    key_command: str | None = None  # prints that key
+    key_command: str | None = None  # prints that key. For both, None is no key, and an empty text is an error
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"
@@ -163,9 +163,10 @@ _SWITCH: Final = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True) | dic
 def read_settings() -> Settings:
     """The site's defaults as they are now. Raises ClientError when the file or a variable is wrong."""
     given: dict[str, tuple[object, object]] = {}  # by name: the value, and where it stands
+    names = {_variable(name): name for name in DEFAULTS}
     if (path := config_file()) is not None:
-        given |= {name: (value, path) for name, value in _read_file(path).items()}
-    given |= {name: (text, "environment") for name in DEFAULTS if (text := os.environ.get(_variable(name))) is not None}
+        given |= {name.lower(): (value, path) for name, value in _read_file(path).items()}
+    given |= {names[variable.upper()]: (os.environ[variable], variable) for variable in os.environ if variable.upper() in names}
     given |= {name: (value, "options") for name, value in _overrides.items() if name != "token"}
     return Settings(**{name: _checked(name, *found) for name, found in given.items()})
 
@@ -184,7 +185,7 @@ def _read_file(path: Path) -> dict[str, Any]:
         raise ClientError(f"KEELFS_CONFIG names {path}, which {why}", exit_code=ExitCode.USAGE)
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
-    except ValueError as error:  # TOMLDecodeError and UnicodeDecodeError are
+    except ValueError as error:  # TOMLDecodeError, UnicodeDecodeError
         raise ClientError(f"{path} is not valid TOML: {error}", exit_code=ExitCode.USAGE) from error
 
 

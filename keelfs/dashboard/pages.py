@@ -217,12 +217,18 @@ async def mirrors(visit: Visit) -> Shown:
 
 
 async def changelog(visit: Visit) -> Shown:
-    if not (name := visit.query.text("volume") or (await _chosen(visit))["volume"]):
-        return await _chosen(visit)
-    path, before = visit.path(name), visit.query.text("before")
-    wanted = change_search.Wanted(name, path, visit.query.text("search"), Position.parse(before) if before else None)
-    shown, found = await asyncio.gather(_chosen(visit), visit.ask(questions.CHANGES, wanted))  # each may take half a second
-    return shown | {"volume": name, "path": path, "found": found}
+    if name := visit.query.text("volume"):  # among thousands of volumes, the list takes as long as the search
+        shown, changes = await asyncio.gather(_chosen(visit), _changes(visit, name))
+    else:
+        shown = await _chosen(visit)
+        changes = await _changes(visit, shown["volume"]) if shown["volume"] else {}
+    return shown | changes
+
+
+async def _changes(visit: Visit, volume: str) -> Shown:
+    path, before = visit.path(volume), visit.query.text("before")
+    wanted = change_search.Wanted(volume, path, visit.query.text("search"), Position.parse(before) if before else None)
+    return {"path": path, "found": await visit.ask(questions.CHANGES, wanted)}
 
 
 class Listed(NamedTuple):

@@ -101,7 +101,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
         describer = VolumeDescriber(self._resources, doomed, reply.volumes.add)
         async for volume in paced(list(reads.volumes(self._txn))):
-            describer.describe(volume)
+            describer.describe(volume)  # into a new element of the reply
         return reply
 
     @answering

@@ -128,7 +128,7 @@ class FramedListener(Listener):
         if (referral := self._refer(raw, who)) is not None:  # the state has changed meanwhile
             return referral
         if isinstance(own, Ending) and begun.reason != "no-session":  # a proxy's state may be too old for other verdicts
-            return self._redirect(own)
+            return own  # it does not count for `_sheds`: the mounts that it would turn away would all go to the leader
         if begun.reason in _REFUSED:
             self.refused[begun.reason] += 1
         return begun

@@ -64,6 +64,8 @@ _RETURNS_PER_S: Final = 32
 _RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
 _VOUCH_S: Final = 0.001  # per mount: delays the first return, so that vouching gets the CPU. All programs wait for that
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
+#: And so much longer for each mount here. Refused mounts go to the leader, where their handshakes would delay the link further.
+_LINK_EACH_S: Final = 0.003
 _RELINK: Final = RetryPolicy(_LOOK_S, 1.0, growth=1.25, immediate=1)
 _FAILURES_LOGGED: Final = 10  # fewer are normal during an election
 _NO_LEADER: Final = Ending(End.UNAVAILABLE, "no-quorum", "this node reaches no leader; try again, here or at another node")
@@ -135,7 +137,7 @@ class ProxiedSessions:
     async def _linked(self) -> Uplink | None:
         if self._link.get() is None and self._leader() is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LINK_S):
+                async with asyncio.timeout(_LINK_S + len(self._sessions) * _LINK_EACH_S):
                     await self._link.replaced.wait()
         return self._link.get()
 

@@ -192,8 +192,8 @@ class Attachments:
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
             limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
-            if not attach.relayed:  # a mirror uses the session, even if its answer does not reach the mount
-                self.sessions.refuse_repeated(attach.new_secret, attach.process)
+            if (earlier := self.sessions.with_secret(attach.new_secret)) is not None:
+                earlier.require_current(attach)  # or it would open a second session
             session = await self.sessions.open(
                 volume.id,
                 root.ino,
@@ -203,7 +203,7 @@ class Attachments:
                 limits,
                 replaces=not attach.diagnostic,
             )
-            self.sessions.claim(session, attach.process, attach.attempt)
+            session.accept(attach)
             if at_source is not None:
                 at_source.stands_in(session, attach)
         return Attachment(session, volume, permit, forwarded)
@@ -221,7 +221,7 @@ class Attachments:
         self.sessions.resume(*proof)  # the session may have ended meanwhile
         if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
             raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile
-        self.sessions.claim(session, attach.process, attach.attempt)
+        session.accept(attach)
         self.open_files.replace(session.id, held)
         return session
 

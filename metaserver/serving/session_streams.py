@@ -526,6 +526,7 @@ class SessionStreams:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
+        session.is_searching = False
         stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else session.lease_s)
         if (forwarded := self._forwarded.get(stream)) is not None:
             forwarded.hear(frame)

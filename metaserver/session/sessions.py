@@ -38,7 +38,7 @@ from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, OVERTAKEN, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protos.meta_pb2 import End, Notification, SessionExpired
+from keelfs.protos.meta_pb2 import Attach, End, Notification, SessionExpired
 from keelfs.protos.session_limits import CROWD, RANDOM_BYTES
 from keelfs.raft.errors import ReplicationError
 
@@ -67,7 +67,6 @@ class LiveSession:
 
     __slots__ = (
         "acked_seq",
-        "attempt",
         "awaited",
         "changed_subtree",
         "client",
@@ -78,6 +77,7 @@ class LiveSession:
         "heard_s",
         "id",
         "identity",
+        "is_searching",
         "is_transient",
         "is_vouched",
         "lease_s",
@@ -86,6 +86,7 @@ class LiveSession:
         "process",
         "reports",
         "root",
+        "search",
         "secret",
         "slow_recall",
         "stream",
@@ -105,7 +106,8 @@ class LiveSession:
         self.identity = record.identity
         self.permit: Permit | None = None  # of its last stream at this leader
         self.acked_seq = record.acked_seq
-        self.process = self.attempt = 0  # as in its last Attach at this leader
+        self.process = self.search = 0  # as in its last Attach at this leader
+        self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
@@ -128,6 +130,18 @@ class LiveSession:
     def idle_s(self) -> float:
         """The silence after which a new session may replace this one. A long lease must be over by then."""
         return max(IDLE_S, self.lease_s) if lease_period.is_long(self.secret) else IDLE_S
+
+    def require_current(self, attach: Attach) -> None:
+        """Raise AttachRefused if the attach belongs to a search that is over, or to an earlier process. A busy node may take
+        minutes for an attach that its client has long given up."""
+        asked, last = (attach.process, attach.search), (self.process, self.search)
+        if attach.process and (asked < last or (asked == last and not self.is_searching)):
+            raise AttachRefused(OVERTAKEN)
+
+    def accept(self, attach: Attach) -> None:
+        """Make it the last attach. Raises like `require_current`."""
+        self.require_current(attach)
+        self.process, self.search, self.is_searching = attach.process, attach.search, True
 
 
 class Sessions:
@@ -210,6 +224,9 @@ class Sessions:
     def get(self, number: int) -> LiveSession | None:
         return self._live.get(number)
 
+    def with_secret(self, secret: bytes) -> LiveSession | None:
+        return self._live.get(self._by_secret.get(secret, 0))
+
     def silent_s(self, session: LiveSession) -> float:
         return self._clock() - session.heard_s
 
@@ -239,7 +256,7 @@ class Sessions:
         identity = permit.caller.identity if permit is not None else ""
         while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
-        before = self._live.get(self._by_secret.get(secret, 0))
+        before = self.with_secret(secret)
         if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
             return before
         secret = secret if secret and before is None else self._make_secret()
@@ -385,19 +402,6 @@ class Sessions:
             raise AttachRefused(Ending(End.PERMISSION_DENIED, "wrong-secret", detail))
         self.spoke(live)  # it may hold files now, so `open` must not hand it out under another grant
         return live
-
-    def claim(self, session: LiveSession, process: int, attempt: int) -> None:
-        """Accept an attach, unless a later one of its process has arrived first. A busy node may take minutes for an attach
-        that its client has long given up. Raises AttachRefused."""
-        if process == session.process and attempt < session.attempt:
-            raise AttachRefused(OVERTAKEN)
-        session.process, session.attempt = process, attempt
-
-    def refuse_repeated(self, secret: bytes, process: int) -> None:
-        """Raise AttachRefused if this process already uses the session that it has asked for with this secret."""
-        before = self._live.get(self._by_secret.get(secret, 0))
-        if process and before is not None and before.used and before.process == process:
-            raise AttachRefused(OVERTAKEN)
 
     def connect(self, session: LiveSession, stream: Stream) -> None:
         """Make `stream` the session's current stream, and end an older one. Call this once the session's open files are

@@ -96,11 +96,11 @@ def test_an_empty_key_option_creates_no_plain_volume(option: str, tmp_path: Path
     assert (done.returncode, "is empty" in done.stderr) == (2, True), done.stderr
 
 
-@pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND"])
+@pytest.mark.parametrize("name", ["KEELFS_KEY_FILE", "KEELFS_KEY_COMMAND", "keelfs_key_file"])
 def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert read_settings().key_source() is None
     monkeypatch.setenv(name, "")
-    with pytest.raises(ClientError, match=f"{name}, or .* is empty"):
+    with pytest.raises(ClientError, match=f"{name.upper()}, or .* is empty"):
         read_settings().key_source()
 
 

@@ -15,6 +15,7 @@ from keelfs.client.session.standby import Standby
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import parse_address
 from keelfs.metaserver import server
+from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -51,3 +52,10 @@ async def test_a_crowd_waits_longer_on_open_connections_before_it_dials(
     monkeypatch.setattr(dialer, "_outcome", outcome := AsyncMock())
     await dialer._search(node, False, Mock() if connection == "kept" else None)
     assert outcome.call_args.args[-1] == wait_s
+
+
+async def test_a_proxy_of_thousands_waits_for_its_link_before_it_sends_them_to_the_leader() -> None:
+    proxy = Mock(_link=Mock(get=lambda: None, replaced=AsyncMock()), _sessions=range(3000))
+    with patch("asyncio.timeout") as timeout:
+        await ProxiedSessions._linked(proxy)
+    timeout.assert_called_once_with(pytest.approx(10.0))

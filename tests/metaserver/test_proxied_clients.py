@@ -23,6 +23,7 @@ from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_strea
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl, parse_address
+from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.proxy.proxied_session import ProxiedSession
@@ -106,7 +107,7 @@ async def test_in_a_large_cluster_a_new_client_leaves_the_leader_with_its_first_
         assert [node.name for node in site.followers if node.listen == str(meta.dialer.current)] == [session.stream.proxy]
 
 
-async def test_an_attach_at_a_better_node_that_arrives_late_opens_no_second_session(site: Site, monkeypatch) -> None:
+async def test_an_attach_at_a_better_node_that_arrives_late_does_no_harm(site: Site, monkeypatch) -> None:
     late: list[tuple[Any, ...]] = []
 
     async def slow_proxies(*arguments: Any) -> Any:
@@ -121,13 +122,11 @@ async def test_an_attach_at_a_better_node_that_arrives_late_opens_no_second_sess
     async with client(site, site.leader, "auto") as meta:
         await look(meta)
         monkeypatch.undo()
-        session = meta.session_id
-        stream, attached, _ = await open_stream(*late[0])
-        await stream.close()
-        assert (attached.session, len(late)) == (session, 1)
-        await until(lambda: meta.connector.reconnects, "the client's next stream")
+        [attempt] = late
+        with pytest.raises(StreamEnded):
+            await open_stream(*attempt)
         await look(meta)
-        assert meta.session_id == session
+        assert (attempt[1].session, meta.connector.reconnects) == (meta.session_id, 0)
 
 
 async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site) -> None:
@@ -148,8 +147,10 @@ async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reas
     proxy, attach = site.followers[0], Attachments.attach
     refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
     monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self.barrier else refuse())
+    monkeypatch.setattr(FramedListener, "_redirect", redirect := Mock())
     async with client(site, proxy, proxy.listen) as meta:
         assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
+    redirect.assert_not_called()  # or the proxy would soon turn away the mounts that it can serve
 
 
 async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(site: Site, monkeypatch) -> None:
@@ -178,7 +179,7 @@ async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_r
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)
         attach = meta.session.attach(meta.url.volume, b"", "another")
-        attach.any_node, attach.process, attach.attempt = True, 2, 1
+        attach.any_node, attach.process, attach.search = True, 2**63, 1
         stream, *_ = await open_stream(parse_address(proxy.listen), attach, DEADLINE_S, meta.dialer.access)
         await until(lambda: meta.sender.error, "the client's end")
         await stream.close()

@@ -424,7 +424,7 @@ async def test_a_proxy_learns_of_the_end_of_a_stream_that_is_shed_on_a_congested
 async def test_attaches_that_find_no_link_leave_nothing_behind(monkeypatch) -> None:
     monkeypatch.setattr(proxied_sessions, "_LINK_S", 0.0)
     current = uplink.CurrentLink()
-    assert await proxied_sessions.ProxiedSessions._linked(Mock(_link=current)) is None
+    assert await proxied_sessions.ProxiedSessions._linked(Mock(_link=current, _sessions={})) is None
     assert not current._waiting
 
 

@@ -75,26 +75,21 @@ async def test_a_newer_stream_replaces_the_older(tmp_path):
     ("old", "new", "reason"), [(7, 7, "replaced"), (7, 9, "taken-over"), (7, 0, "taken-over"), (0, 9, "replaced")]
 )
 async def test_a_replaced_stream_learns_whether_another_process_has_the_session(tmp_path, old, new, reason):
+    """The client has not used the first stream, so even the same search may attach again: an answer may be stuck on its way."""
     async with serving(tmp_path) as harness:
-        first = await harness.peer(process=old, attempt=5 * bool(old))
-        await harness.peer(
-            session=first.attached.session, secret=first.attached.secret, process=new, attempt=6 if old == new else 0
-        )
+        first = await harness.peer(process=old, search=1)
+        await harness.peer(session=first.attached.session, secret=first.attached.secret, process=new, search=1)
         assert (await first.ending())[:2] == (End.ABORTED, reason)
 
 
-@pytest.mark.parametrize("is_first", [False, True])
-async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_path, is_first):
+@pytest.mark.parametrize(("process", "search", "resumes"), [(7, 1, True), (7, 2, True), (6, 9, True), (7, 2, False)])
+async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_path, process, search, resumes):
     """It would end the stream and close the open files. A first attach would open a second session."""
     async with serving(tmp_path) as harness:
-        peer = await harness.peer(new_secret=b"s" * 32, process=7, attempt=2)
+        peer = await harness.peer(new_secret=(secret := b"s" * 32), process=7, search=2)
         ino, number = ino_of(await peer.create(b"open")), peer.attached.session
-        late = meta_pb2.Attach(volume="vol", protocol=1, process=7)
-        late.MergeFrom(
-            meta_pb2.Attach(new_secret=b"s" * 32, attempt=3)
-            if is_first
-            else meta_pb2.Attach(session=number, secret=b"s" * 32, attempt=1)
-        )
+        late = meta_pb2.Attach(session=number, secret=secret) if resumes else meta_pb2.Attach(new_secret=secret)
+        late.volume, late.protocol, late.process, late.search = "vol", 1, process, search
         stranger = harness.stranger()
         await stranger.send(meta_pb2.ClientFrame(attach=late))
         assert (await stranger.ending())[:2] == (End.ABORTED, "replaced")

@@ -11,15 +11,15 @@
   already: the TLS handshakes of thousands who give up would take the CPU time that their attaches are waiting for.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
-- An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So attempts have
-  numbers. The leader refuses an older one than that of the session's stream. A newer one costs the client its stream, once.
+- An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So searches have
+  numbers. The leader refuses the rest of a search once the client has used one of its streams, or a later search has attached.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import secrets
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
@@ -109,8 +109,8 @@ class Dialer:
         self._attach_message = attach_message
         self._timeouts = timeouts
         self._endpoints = Endpoints(named)
-        self._process = secrets.randbits(64) | 1  # never 0
-        self._attempts = itertools.count(1)
+        self._process = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # a process that takes the session over has a higher number
+        self._searches = itertools.count(1)
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
         self._ttl_s = 0.0
@@ -273,6 +273,7 @@ class Dialer:
 
     def _attach(self) -> pb.Attach:
         attach, placement = self._attach_message(), self.placement
+        attach.process, attach.search = self._process, next(self._searches)
         placement.seed = attach.secret or attach.new_secret
         attach.any_node, attach.any_proxy = placement.takes_any_node, placement.wish != LEADER and not placement.session
         if self.access.token is not None:
@@ -282,10 +283,7 @@ class Dialer:
     async def _attempt(self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None) -> Found:
         if last is None and attach.any_node:
             last = self.standby.take(address)
-        numbered = pb.Attach()
-        numbered.CopyFrom(attach)
-        numbered.process, numbered.attempt = self._process, next(self._attempts)
-        stream, attached, asked_s = await open_stream(address, numbered, timeout_s, self.access, last)
+        stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, last)
         return Found(stream, attach, attached, address, asked_s)
 
     async def _outcome(

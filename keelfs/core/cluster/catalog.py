@@ -204,7 +204,8 @@ def home(txn: ReadTxn, name: str) -> int:
 
 
 def is_listed_elsewhere(txn: ReadTxn, name: str, own: int) -> bool:
-    """Like `home(txn, name) != own` for a volume of this group, but mostly with a single read. False if damage hides it."""
+    """Like `home(txn, name) != own` for a volume of this group, but mostly with a single read. Lists omit such a volume.
+    So damage gives False, unlike in `is_outdated`: fsck must find the volume."""
     try:
         return (listed := place(txn, name)) is not None and listed.group != own and home(txn, name) != own
     except CorruptState:
