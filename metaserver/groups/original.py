@@ -65,6 +65,7 @@ class Original(Catalog):
         try:
             while not catalog.exists(self._txn):
                 await self._news.wait()
+            await self._review_volumes(set())  # or a new leader would report no inodes until its first survey
             await self._survey(asyncio.Event())
         finally:
             await self.calls.aclose()

@@ -105,6 +105,20 @@ async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monk
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
 
 
+async def test_a_new_leader_of_the_first_group_counts_its_inodes_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leaders_catalog, "SURVEY_S", 1000)
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 1)
+        async with cluster.mounted("a", at=1) as meta:
+            await mkdir(meta, b"d")
+        await cluster.stop(1)
+        await cluster.start(1)
+        server = cluster.sites[1].server
+        await until(lambda: server.leader_state is not None and server.leader_state.catalog.load.inodes)
+
+
 async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With that place, group 2 would create a volume of a name that is free in the first group (invariant G2)."""
     async with groups(tmp_path, 2) as cluster:
