@@ -48,7 +48,7 @@ class StoringStatus:
         done = False
         while not done:
             done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])
-            clients = [self._top, *(() if self.attached is None else (*self.attached.open.values(), *self.attached.ending))]
+            clients = [self._top] if self.attached is None else [*self.attached.clients(), *self.attached.ending]
             files, size = map(sum, zip(*(one.files.cache.data.unsaved() for one in clients), strict=True))
             failed, lost = storing.result() if done else (0, False)
             connected = all(one.meta.connected for one in clients)

@@ -321,18 +321,15 @@ class Junctions:
 
     # the rest of Operations
 
-    def _clients(self) -> list[VolumeClient]:
-        return [self._top, *self.volumes.open.values()]
-
     def attach_kernel(self, cache: KernelCache) -> None:
         self.volumes.kernel = cache
         self._top.operations.attach_kernel(VolumeKernel(self.volumes, cache, self.volumes.top))
 
     def is_cut_off(self) -> bool:
-        return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self._clients())
+        return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self.volumes.clients())
 
     def looks_again(self, pid: int) -> None:
-        for client in self._clients():
+        for client in self.volumes.clients():
             client.operations.looks_again(pid)
 
     def forget(self, inodes: Sequence[int]) -> None:

@@ -154,6 +154,11 @@ class AttachedVolumes:
         """Whether calls wait for a volume. After a takeover, they do so for as long as it is away."""
         return any(one.opening is not None and not one.opening.done() for one in self._by_name.values())
 
+    def clients(self) -> list[VolumeClient]:
+        """Of the top and of the open volumes."""
+        assert self.top.client is not None
+        return [self.top.client, *self.open.values()]
+
     def set_junction(self, ino: int, junction: Junction | None) -> None:
         """None: the directory is no junction any more."""
         if junction is None:
@@ -314,7 +319,7 @@ class AttachedVolumes:
         await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
         for volume in list(self.open):
             self._close(volume)
-        await self._closed()
+        await self._await_closing()
 
     async def sync(self, call: Callable[[VolumeClient], Any]) -> None:
         """Make a call to each volume that may have unsaved changes, the top too. Raises the first error when all have ended."""
@@ -325,14 +330,13 @@ class AttachedVolumes:
         async def of_inherited(name: str) -> None:
             await of_open(await self.client_of(self.named(name)))
 
-        assert self.top.client is not None
         inherited = () if self._is_closed else self.log.unsaved()
-        calls = [*map(of_open, [self.top.client, *self.open.values()]), *map(of_inherited, inherited), self._closed()]
+        calls = [*map(of_open, self.clients()), *map(of_inherited, inherited), self._await_closing()]
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
 
-    async def _closed(self) -> None:
+    async def _await_closing(self) -> None:
         """Wait for the volumes that are being closed."""
         if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
             await asyncio.wait(closing)
