@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint
 from keelfs.core.access.grant import NODE
@@ -43,6 +44,8 @@ from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
     from keelfs.tls.verified import Verified
+
+_log = get_logger(__name__)
 
 #: A link's lease is extended by this much more than needed, so that not every frame has to visit every watcher.
 _AHEAD_S: Final = 0.25
@@ -154,8 +157,9 @@ class _Downlink:
         self._leader.links.discard(self._link)
         served = [*(one.session for one in self._channels.values()), *(one for one in self._vouched if one.is_vouched)]
         for session in filter(None, served):
-            session.is_vouched = False
-            self._leader.sessions.heard(session)  # its last heartbeat may be old, and it has to find another node now
+            self._leader.sessions.cut_off(session)
+        if served:
+            _log.info("the link to a proxy has closed", node=self._caller.name, mounts=len(served))
         for channel in tuple(self._channels.values()):
             channel.close()
         for watcher in (*self._watchers.values(), *self._of_volumes.values()):

@@ -49,7 +49,8 @@ _log = get_logger(__name__)
 
 CLIENT_CHARS_MAX: Final = 1024
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
-#: A new leader's sessions live longer by RETURN_S for each one that is back, until none has come for RETURNING_S.
+#: Sessions that have lost their node together live longer by RETURN_S for each one that is back, until none has come for
+#: RETURNING_S. Their clients may be waiting behind the others.
 RETURN_S: Final = 0.02
 RETURNING_S: Final = 15.0
 
@@ -77,6 +78,7 @@ class LiveSession:
         "heard_s",
         "id",
         "identity",
+        "is_returning",
         "is_searching",
         "is_transient",
         "is_vouched",
@@ -110,6 +112,7 @@ class LiveSession:
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
+        self.is_returning = awaited  # it is awaited, or has lost its stream with the link of a proxy
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
         self.used = awaited  # its client has sent, or may have sent, a frame after attaching
@@ -175,7 +178,7 @@ class Sessions:
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
-        self._returned, self._returned_s = 0, -math.inf  # awaited sessions that are back, and when the last one came
+        self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
         self.ttl_s = ttl_s
         self._on_woken = on_woken
         self._on_closed = on_closed
@@ -230,9 +233,9 @@ class Sessions:
     def silent_s(self, session: LiveSession) -> float:
         return self._clock() - session.heard_s
 
-    def heard(self, session: LiveSession) -> None:
-        """Record a sign of life."""
-        session.heard_s = self._clock()
+    def cut_off(self, session: LiveSession) -> None:
+        """The link of its proxy has closed. Its last heartbeat may be old, and its client has to attach again now."""
+        session.heard_s, session.is_returning, session.is_vouched = self._clock(), True, False
 
     def spoke(self, session: LiveSession) -> None:
         """Record that the client has sent a frame after attaching."""
@@ -410,9 +413,10 @@ class Sessions:
             session.stream.make_way(stream.process)
         session.stream = stream
         self._note_stream(session)
-        self.heard(session)
-        if session.awaited:
-            self._returned, self._returned_s = self._returned + 1, session.heard_s
+        session.heard_s = now_s = self._clock()
+        if session.is_returning:
+            self._returned = 1 + (self._returned if now_s < self._returned_s + RETURNING_S else 0)
+            self._returned_s, session.is_returning = now_s, False
         self._is_back(session)
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
@@ -509,7 +513,7 @@ class Sessions:
         ttl_s, now_s = self.ttl_s, self._clock()
         if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
             ttl_s = max(ttl_s, session.lease_s)
-        if session.awaited and now_s < self._returned_s + RETURNING_S:  # its client may be waiting behind the others
+        if session.is_returning and now_s < self._returned_s + RETURNING_S:
             ttl_s += self._returned * RETURN_S
         return session.heard_s < now_s - ttl_s
 

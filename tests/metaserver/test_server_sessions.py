@@ -10,7 +10,7 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.sessions import IDLE_S, AttachRefused, Sessions
+from keelfs.metaserver.session.sessions import IDLE_S, RETURNING_S, AttachRefused, Sessions
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.metaserver.bare_stream import bare_stream
@@ -59,7 +59,7 @@ async def test_sessions_do_not_expire_because_the_server_was_stopped():
     sessions = await table(bench)
     live, other = await opened(bench, sessions), await opened(bench, sessions)
     bench.now_s += 20
-    sessions.heard(other)
+    sessions.spoke(other)
     bench.now_s += 500
     sessions.forgive(500)
     assert (sessions.silent_s(live), sessions.silent_s(other)) == (20, 0)
@@ -79,7 +79,7 @@ async def test_expiry_is_logged_and_told():
     sessions.connect(live, stream)
     bench.now_s += 59
     await sessions.sweep()
-    sessions.heard(other)
+    sessions.spoke(other)
     assert not closed
     bench.now_s += 2
     await sessions.sweep()
@@ -170,6 +170,23 @@ async def test_a_client_that_loses_its_first_stream_has_a_whole_time_to_live():
     bench.now_s += 2
     await sessions.sweep()
     assert (list(sessions), len(sessions.dormant)) == ([], 0)
+
+
+async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_them_come_back():
+    bench = Bench()
+    sessions = await table(bench)
+    *early, late, crashed = [await opened(bench, sessions) for _ in range(102)]
+    for one in (*early, late):
+        sessions.cut_off(one)
+    bench.now_s += sessions.ttl_s
+    for one in early:
+        sessions.connect(one, bare_stream(volume=one.volume, session=one.id))
+    bench.now_s += 1
+    await sessions.sweep()
+    assert (sessions.get(late.id), sessions.get(crashed.id)) == (late, None)
+    bench.now_s += RETURNING_S
+    await sessions.sweep()
+    assert sessions.get(late.id) is None
 
 
 async def test_when_the_table_is_full_abandoned_sessions_make_room():
