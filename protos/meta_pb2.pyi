@@ -233,7 +233,7 @@ class Attach(_message.Message):
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
-    """when the client's process started, by its machine's CLOCK_BOOTTIME; 0 from release 0.2"""
+    """when the client was made, by its machine's CLOCK_BOOTTIME; 0 from release 0.2"""
     search: _builtins.int
     """counts that process's searches for a node. One search may attach at several nodes"""
     @_builtins.property

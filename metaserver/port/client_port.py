@@ -12,7 +12,7 @@ Rules
  - A connection is an opening (listener.py) until its session is attached: it has limited time to send its first frame, and
    limited memory. A standby (standbys.py) has no time limit. A settled connection without a stream becomes an opening again
    when it buffers more than _ATTACH_BYTES.
- - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that does not lead sends only
+ - Every client is told why its connection ends, in a last frame with `end`. With TLS, a node that cannot serve sends only
    REDIRECTS_PER_S clients a second to the leader.
  - A connection that does not read its last bytes is cut after LINGER_S.
 """

@@ -59,6 +59,7 @@ class Proxy:
     open_files: OpenFiles
     clock: Callable[[], float]
     count: Callable[[], int]
+    ttl_s: float
 
     def presume(self, session: int, inodes: Iterable[int]) -> None:
         """Tell the leader which of these files the session may have opened from its cache (invariant L6). It keeps them for a
@@ -138,7 +139,7 @@ class ProxiedSession:
         self._reported_s = -math.inf
         self._acked_seq = 0  # as the leader was last told
         self._heartbeat_due_s = -math.inf  # the leader would not keep a session dormant that it has never heard from
-        self._heartbeat_s = attached.ttl_ms / 1000 / _HEARTBEATS_PER_TTL if attached is not None else math.inf
+        self._heartbeat_s = (attached.ttl_ms / 1000 if attached is not None else proxy.ttl_s) / _HEARTBEATS_PER_TTL
 
     @property
     def is_cut_off(self) -> bool:
@@ -218,7 +219,8 @@ class ProxiedSession:
             self._send(passed)
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires
-        elif self.is_cut_off and there and self._proxy.link.get() is not None:
+        elif self.is_cut_off and there and (uplink := self._proxy.link.get()) is not None:
+            uplink.alive.add(self.session.id)  # so it has a whole time to live for that
             stream.end(ATTACH_AGAIN)
         return here
 

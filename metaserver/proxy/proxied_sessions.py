@@ -102,7 +102,7 @@ class ProxiedSessions:
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
         self._proxy = Proxy(
-            txn, link, renewals, interest, acknowledgements, open_files, resources.clock, self._sessions.__len__
+            txn, link, renewals, interest, acknowledgements, open_files, resources.clock, self._sessions.__len__, local.ttl_s
         )
 
     # --- mounts ---

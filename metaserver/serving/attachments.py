@@ -210,6 +210,8 @@ class Attachments:
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
+        if (known := self.sessions.with_secret(attach.secret)) is not None:
+            known.require_current(attach)  # first, because a refused client must not keep the session alive
         session = self.sessions.resume(*proof)
         root = footprint.find(self.txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):

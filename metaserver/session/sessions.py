@@ -469,6 +469,7 @@ class Sessions:
     def forgive(self, seconds: float) -> None:
         """Do not count `seconds` as silence of the clients, because this process or the machine was suspended."""
         now = self._clock()
+        self._returned_s = min(self._returned_s + seconds, now)
         for session in self._live.values():
             session.heard_s = min(session.heard_s + seconds, now)
 

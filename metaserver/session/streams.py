@@ -109,8 +109,8 @@ class Stream(Outbox):
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
 
     def make_way(self, process: int) -> None:
-        """End, because this process has attached a newer stream. A client of release 0.2 knows only REPLACED."""
-        self.end(REPLACED if self.process in (0, process) else TAKEN_OVER)
+        """End, because this process has attached a newer stream. Release 0.2 sends 0, and knows only REPLACED."""
+        self.end(TAKEN_OVER if self.process and not 0 < process <= self.process else REPLACED)
 
     def awaited_until_s(self, now_s: float) -> float:
         """Until when a change of this moment waits for the client's acknowledgement."""

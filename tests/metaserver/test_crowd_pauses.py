@@ -15,7 +15,10 @@ from keelfs.client.session.standby import Standby
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import parse_address
 from keelfs.metaserver import server
+from keelfs.metaserver.proxy.proxied_session import ProxiedSession
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
+from keelfs.metaserver.session.endings import REPLACED
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -59,3 +62,26 @@ async def test_a_proxy_of_thousands_waits_for_its_link_before_it_sends_them_to_t
     with patch("asyncio.timeout") as timeout:
         await ProxiedSessions._linked(proxy)
     timeout.assert_called_once_with(pytest.approx(10.0))
+
+
+def test_the_late_attach_of_a_killed_process_does_not_end_its_successor() -> None:
+    """A proxy without a leader cannot refuse it."""
+    Stream.make_way(stream := Mock(process=9), 7)
+    stream.end.assert_called_once_with(REPLACED)
+
+
+def test_a_mount_that_a_proxy_has_accepted_without_a_leader_keeps_its_session_alive() -> None:
+    proxy, session = MagicMock(ttl_s=60.0), Mock(id=1, acked_seq=0)
+    proxied = ProxiedSession(proxy, session, None, None)
+    for now_s in (0.0, 10.0, 20.0):
+        session.heard_s = now_s
+        proxied.hear(pb.ClientFrame())
+    assert proxy.link.get().alive.add.call_count == 2
+
+
+def test_a_mount_that_must_attach_again_has_a_whole_time_to_live() -> None:
+    proxy = MagicMock(ttl_s=60.0)
+    proxied = ProxiedSession(proxy, Mock(id=1, acked_seq=0), None, None)
+    proxied.stream = MagicMock(snapshot=0)
+    proxied.pass_on(pb.ClientFrame(), [(pb.Request(id=1, statfs=pb.StatFs()), b"")])
+    proxy.link.get().alive.add.assert_called_once_with(1)

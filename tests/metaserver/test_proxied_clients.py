@@ -174,6 +174,18 @@ async def test_an_attach_that_a_proxy_has_refused_does_no_harm_at_the_leader(sit
         assert meta.connector.reconnects == 1
 
 
+async def test_a_search_for_another_leader_does_not_replace_the_stream_at_the_same_one(site: Site, monkeypatch) -> None:
+    """It may have two names. The attach would close the files that the client has opened meanwhile."""
+    leader = parse_address(site.leader.listen)
+    async with client(site, site.leader, "leader") as meta:
+        await look(meta)
+        monkeypatch.setattr(dialer, "open_stream", lambda address, *rest: open_stream(leader, *rest))
+        with pytest.raises(dialer.NotFound, match="this attach is late"):
+            await meta.dialer.search(others_only=True)
+        await look(meta)
+        assert meta.connector.reconnects == 0
+
+
 async def test_a_client_at_a_proxy_gives_up_a_session_that_another_process_has_resumed(site: Site) -> None:
     proxy = site.followers[0]
     async with client(site, proxy, proxy.listen) as meta:

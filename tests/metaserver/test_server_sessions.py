@@ -174,7 +174,7 @@ async def test_a_client_that_loses_its_first_stream_has_a_whole_time_to_live():
 
 async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_them_come_back():
     bench = Bench()
-    sessions = await table(bench)
+    sessions = await table(bench, sessions_max=200)
     *early, late, crashed = [await opened(bench, sessions) for _ in range(102)]
     for one in (*early, late):
         sessions.cut_off(one)
@@ -184,6 +184,10 @@ async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_the
     bench.now_s += 1
     await sessions.sweep()
     assert (sessions.get(late.id), sessions.get(crashed.id)) == (late, None)
+    bench.now_s += 2 * RETURNING_S
+    sessions.forgive(2 * RETURNING_S)  # nobody could come back while the leader was stopped
+    await sessions.sweep()
+    assert sessions.get(late.id) is late
     bench.now_s += RETURNING_S
     await sessions.sweep()
     assert sessions.get(late.id) is None

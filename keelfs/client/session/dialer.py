@@ -12,7 +12,7 @@
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
 - An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So searches have
-  numbers. The leader refuses the rest of a search once the client has used one of its streams, or a later search has attached.
+  numbers. A leader refuses the rest of a search once it has a frame from one of its streams, or a later search has attached.
 """
 
 from __future__ import annotations
@@ -111,6 +111,7 @@ class Dialer:
         self._endpoints = Endpoints(named)
         self._process = time.clock_gettime_ns(time.CLOCK_BOOTTIME)  # a process that takes the session over has a higher number
         self._searches = itertools.count(1)
+        self._current_search = 0  # that has found the node in use
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
         self._ttl_s = 0.0
@@ -218,7 +219,7 @@ class Dialer:
     def _use(self, found: Found) -> None:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
-        self._ttl_s = attached.ttl_ms / 1000
+        self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
         self._endpoints.prefer(found.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
@@ -226,7 +227,8 @@ class Dialer:
 
     async def _search(self, first: Address | None, others_only: bool, last: ClientStream | None) -> Found:
         attach, avoid = self._attach(), self._current if others_only else None
-        attach.any_node &= not others_only
+        if others_only:  # another address may lead to the leader in use, which then refuses this number
+            attach.any_node, attach.search = False, self._current_search
         ranked = [address for address in self.placement.ranked() if address != self._lost]
         if self._lost is not None and (standby := self.standby.address) in ranked:
             ranked.sort(key=lambda address: address != standby)
