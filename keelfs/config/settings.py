@@ -186,11 +186,13 @@ def _read_file(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:  # TOMLDecodeError, UnicodeDecodeError
-        raise ClientError(f"{path} is not valid TOML: {error}", exit_code=ExitCode.USAGE) from error
+        raise ClientError(f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes", exit_code=ExitCode.USAGE) from error
 
 
 def _checked(name: str, value: object, place: object) -> Any:
-    if name not in DEFAULTS:
+    if isinstance(value, dict):
+        why = "the file has no sections; remove this heading"
+    elif name not in DEFAULTS:
         why = "there is no such setting; correct its name, or remove it"
     elif isinstance(DEFAULTS[name], bool):
         if (switch := _SWITCH.get(str(value).lower())) is not None:

@@ -258,6 +258,8 @@ def fresh(home: Path) -> Path:
         ("cache_size = 'lots'", "'lots' is not a size"),
         ("attr_cache = 'x'", "'x' is not a duration"),
         ("driver = 3", "driver: write the value in quotes"),
+        ("[mount]", "mount: the file has no sections"),
+        ("cache_size = 50GiB", "values in quotes"),
         ("takeover = 'perhaps'", "takeover: write true or false"),
         (None, "does not exist"),
     ],

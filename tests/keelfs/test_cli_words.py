@@ -65,6 +65,7 @@ def test_info_names_the_mount_that_holds_a_directory(
     ("facts", "line"),
     [
         ({}, "leases 0 inodes shared; 0 directories held exclusively; 0 recalled"),
+        ({"leases_recalled": 1}, "leases 0 inodes shared; 0 directories held exclusively; 1 recalled"),
         (
             {"directories_leased": 1, "leases_recalled": 3, "slowest_recall_ms": 40, "slowest_recall_client": "host:/mnt"},
             "leases 0 inodes shared; 1 directory held exclusively; 3 recalled, the slowest in 40 ms from host:/mnt",

@@ -83,7 +83,7 @@ def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
 def _leases_text(reply: admin_pb2.StatusReply) -> str:
     held = f"{counted(reply.directories_leased, 'directory', 'directories')} held exclusively; {reply.leases_recalled} recalled"
     held = f"{counted(reply.inodes_shared, 'inode', 'inodes')} shared; {held}"
-    if not reply.leases_recalled:
+    if not reply.slowest_recall_client:  # no recall has ended yet
         return held
     return f"{held}, the slowest in {reply.slowest_recall_ms} ms from {reply.slowest_recall_client}"
 
