@@ -186,7 +186,8 @@ def _read_file(path: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(path.read_text(encoding="utf-8"))
     except ValueError as error:  # TOMLDecodeError, UnicodeDecodeError
-        raise ClientError(f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes", exit_code=ExitCode.USAGE) from error
+        why = f"{path} is not valid TOML: {error}; write UTF-8, with values in quotes"
+        raise ClientError(why, exit_code=ExitCode.USAGE) from error
 
 
 def _checked(name: str, value: object, place: object) -> Any:
