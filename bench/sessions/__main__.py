@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import ssl
 import sys
@@ -92,6 +93,7 @@ class Run:
         self.nodes, self.crowd, self.worker = nodes, crowd, worker
         self.pids = nodes.pids()
         self.missed: list[str] = []
+        self._lost = 0
         self.goals = ["| what | measured | goal |", "|---|---|---|"]
         self.phases = [_PHASES, "|---" * 6 + "|"]
         print(_PHASES)
@@ -110,6 +112,8 @@ class Run:
         times_s = (found.wall_s, found.leader_s, sum(used.values()), mounts_s, found.pause_s)
         self.phases.append(f"| {name} | {' | '.join(f'{one:.1f} s' for one in times_s)} |")
         print(self.phases[-1], flush=True)
+        lost_before, self._lost = self._lost, self.crowd.ask("expired")
+        self.expect(f"sessions lost in the phase '{name}'", self._lost - lost_before, 0)
 
     def goal(self, what: str, found: float, limit: float, unit: str) -> None:
         self.goals.append(f"| {what} | {found:.1f}{unit} | at most {limit:g}{unit}{', **missed**' * (found > limit)} |")
@@ -151,7 +155,7 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
 
 
 def _fail(run: Run, mount: Path) -> None:
-    """Kill the follower with the most mounts, and then the leader."""
+    """Kill the follower with the most mounts, and then the leader. Then all mounts ask the new one at once."""
     crowd, followers = run.crowd, run.nodes.addresses()
     del followers[LEADER]
     victim = max(followers, key=lambda name: crowd.ask("choose", followers[name]))
@@ -168,17 +172,24 @@ def _fail(run: Run, mount: Path) -> None:
         os.kill(run.pids[LEADER], signal.SIGKILL)
         time.sleep(_RETURN_S)
     run.goal("the leader is killed: the real mount pauses for", failover.pause_s, PAUSE_S, " s")
-    for address in followers.values():
-        crowd.ask("choose", address)
+    crowd.ask("choose")
+    with run.phase("all mounts need the new leader"):
         crowd.ask("request")
     with run.worker.turn:
         run.expect("files of the real mount", len(os.listdir(mount / "beside")), run.worker.written)
     run.expect("errors on the real mount", len(run.worker.errors), 0)
-    run.expect("mounts that have lost their session", crowd.ask("expired"), 0)
+
+
+def _keep_logs(home: Path, directory: Path | None) -> None:
+    if directory is not None:
+        directory.mkdir(parents=True, exist_ok=True)
+        for log in (*home.glob("*.log"), *home.glob("keelfs*/*.log")):
+            shutil.copy(log, directory)
 
 
 def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -> Run:
     nodes = ClusterNodes(home, VOTERS, options.learners)
+    stack.callback(_keep_logs, home, options.logs)
     stack.callback(nodes.stop)
     nodes.start()
     assert nodes.tls is not None
@@ -207,6 +218,7 @@ def main() -> int:
     parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
     parser.add_argument("--learners", type=int, default=0, help=f"beside {VOTERS} voters")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
+    parser.add_argument("--logs", type=Path, help="a directory for the logs of the nodes and the real mount")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
     options = parser.parse_args()
     try:

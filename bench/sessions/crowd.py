@@ -110,9 +110,9 @@ class _Mounts:
         """Returns the number of entries that all have read together."""
         return sum(await asyncio.gather(*[one.list_directory(DIRECTORY) for one in self._mounts]))
 
-    async def choose(self, address: str) -> int:
-        """Choose the mounts of this node for `request`. Returns how many they are."""
-        self._chosen = [one for one in self._mounts if str(one.meta.dialer.current) == address]
+    async def choose(self, address: str = "") -> int:
+        """Choose the mounts of this node for `request`, or all. Returns how many they are."""
+        self._chosen = [one for one in self._mounts if address in ("", str(one.meta.dialer.current))]
         return len(self._chosen)
 
     async def standbys(self) -> int:

@@ -323,7 +323,7 @@ class _Connection(asyncio.Protocol):
         if self._streams is not None and self._session is not None:  # the next stream may be with other SessionStreams
             self._streams.forget_former(self._session.id)
         self._session, self._opening.is_served = None, True
-        if self._standby_of:
+        if self._is_greeted:  # no handshake has slowed it down
             await self._port.standbys.turn()
             self._port.standbys.remove(self._standby_of, self)
             self._standby_of = 0

@@ -67,6 +67,6 @@ class Standbys:
         return True
 
     async def turn(self) -> None:
-        """Wait until one more may attach."""
+        """Wait until one more may attach on an open connection: a standby, or one whose stream has ended."""
         await self._batch.acquire()
         asyncio.get_running_loop().call_later(_BATCH_S, self._batch.release)

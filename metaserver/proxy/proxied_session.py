@@ -22,6 +22,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
 from keelfs.metaserver.proxy.link import Outlet
+from keelfs.metaserver.proxy.returns import Returns
 from keelfs.metaserver.proxy.shared_leases import READS, stays_in_snapshot
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
@@ -53,6 +54,7 @@ class Proxy:
 
     txn: ReadTxn
     link: CurrentLink
+    returns: Returns
     renewals: Renewals
     interest: CacheInterest
     acknowledgements: Acknowledgements
@@ -147,7 +149,7 @@ class ProxiedSession:
 
     @property
     def needs_leader(self) -> bool:
-        """Whether the mount or the leader waits for the other."""
+        """Whether the mount may hold a lease, or waits for an answer of the last leader."""
         return self.may_lease or self._may_await_lock or bool(self._unanswered)
 
     def amend(self, attached: meta_pb2.Attached) -> None:
@@ -168,6 +170,7 @@ class ProxiedSession:
         if self._channel is not None:
             self._channel.close()
         if self.stream is not None:
+            self._proxy.returns.discard(self.stream)
             self.stream.lane.resume(lambda: None, sum([size for size, _ in self._unanswered.values()]))
         self._unanswered.clear()
 
@@ -202,13 +205,15 @@ class ProxiedSession:
         return True
 
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[wire.Received]) -> list[wire.Received]:
-        stream, here, there = self.stream, [], []
+        stream, here, there, is_dropped = self.stream, [], [], False
         assert stream is not None
         for received in requests:
             request, raw = received
             kind = request.WhichOneof("op") or ""
             if self._is_for_here(stream, request, kind):
                 here.append(received)
+            elif self.is_cut_off:
+                is_dropped = True  # the mount sends it again on its next stream
             else:
                 self._expect(stream, request, kind, len(raw))
                 there.append(raw)
@@ -219,9 +224,8 @@ class ProxiedSession:
             self._send(passed)
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires
-        elif self.is_cut_off and there and (uplink := self._proxy.link.get()) is not None:
-            uplink.alive.add(self.session.id)  # so it has a whole time to live for that
-            stream.end(ATTACH_AGAIN)
+        elif is_dropped:
+            self._proxy.returns.add(stream, self.session.identity.partition("/")[0])
         return here
 
     def _is_for_here(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:

@@ -5,7 +5,8 @@ thousands of mounts that must not take an attach each. So the proxy
 
 1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
 2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
-3. has the other mounts attach again at once, and those that it vouched for later, at a steady pace;
+3. has the other mounts attach again at once, and those that it vouched for later: at a steady pace, or when they need the
+   leader (returns.py);
 4. ends step 1 when the last of their old caches is gone.
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
@@ -34,6 +35,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
+from keelfs.metaserver.proxy.returns import Returns
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
@@ -101,8 +103,9 @@ class ProxiedSessions:
         self._is_behind = False
         self._confirmations = Barrier(link.confirm, resources.on_fatal, wait_max_s=resources.config.wait_max_s)
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
+        count = self._sessions.__len__
         self._proxy = Proxy(
-            txn, link, renewals, interest, acknowledgements, open_files, resources.clock, self._sessions.__len__, local.ttl_s
+            txn, link, Returns(link), renewals, interest, acknowledgements, open_files, resources.clock, count, local.ttl_s
         )
 
     # --- mounts ---
@@ -125,6 +128,7 @@ class ProxiedSessions:
             raise
         finally:
             self._attaching -= 1
+            self._proxy.returns.answered(attach.session)
         m = first.attached
         record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
         return self._add(record, attach.process, channel, m)
@@ -270,6 +274,7 @@ class ProxiedSessions:
             else:
                 one.stream.end(ATTACH_AGAIN)
         self._link.set(uplink)
+        self._proxy.returns.call()
 
     def _vouch(self, uplink: Uplink, number: int, proxied: ProxiedSession) -> None:
         if proxied.stream is not None and proxied.stream.ending is None:

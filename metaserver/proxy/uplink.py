@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
+from keelfs.base.log import get_logger
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
@@ -22,6 +23,8 @@ from keelfs.protos import link_pb2, meta_pb2
 from keelfs.protos.lease_times import LINK_AGE_S, TRUSTED_S
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
 
 #: Gets the leader's answer, or None if the link has closed.
 Answered = Callable[[link_pb2.LinkItem | None], None]
@@ -76,7 +79,8 @@ class Uplink:
 
     def is_trusted(self) -> bool:
         """Whether the leader still waits for this proxy. Closes the link if that is not certain any more."""
-        if self._clock() >= self._renewed_s + TRUSTED_S:
+        if self.link.is_open and self._clock() >= self._renewed_s + TRUSTED_S:
+            _log.info("closing the link to the leader, because its renewal is late", is_behind=self.is_behind)
             self.link.close()
         return self.link.is_open
 

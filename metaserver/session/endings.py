@@ -34,7 +34,7 @@ class Ending(NamedTuple):
 DETACHED: Final = Ending(End.OK, "", "")
 REPLACED: Final = Ending(End.ABORTED, "replaced", "the session has a newer stream")
 TAKEN_OVER: Final = Ending(End.ABORTED, "taken-over", "another process has resumed the session")
-OVERTAKEN: Final = Ending(End.ABORTED, "replaced", "this attach is late; the session has got another stream meanwhile")
+LATE_ATTACH: Final = Ending(End.ABORTED, "replaced", "this attach is late; the session has got another stream meanwhile")
 EXPIRED: Final = Ending(End.ABORTED, "session-expired", "the session was silent for too long and has expired")
 FENCED: Final = Ending(End.ABORTED, "session-expired", "the leader has closed the session")
 STARTING: Final = Ending(End.UNAVAILABLE, "starting", "the server is still reading its log; try again")

@@ -35,7 +35,7 @@ from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
-from keelfs.metaserver.session.endings import DETACHED, EXPIRED, OVERTAKEN, Ending
+from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.meta_pb2 import Attach, End, Notification, SessionExpired
@@ -50,8 +50,8 @@ _log = get_logger(__name__)
 CLIENT_CHARS_MAX: Final = 1024
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
 #: Sessions that have lost their node together live longer by RETURN_S for each one that is back, until none has come for
-#: RETURNING_S. Their clients may be waiting behind the others.
-RETURN_S: Final = 0.02
+#: RETURNING_S. Their clients may be waiting behind the others, and an overloaded cluster took back only 25 a second.
+RETURN_S: Final = 0.1
 RETURNING_S: Final = 15.0
 
 
@@ -139,7 +139,7 @@ class LiveSession:
         minutes for an attach that its client has long given up."""
         asked, last = (attach.process, attach.search), (self.process, self.search)
         if attach.process and (asked < last or (asked == last and not self.is_searching)):
-            raise AttachRefused(OVERTAKEN)
+            raise AttachRefused(LATE_ATTACH)
 
     def accept(self, attach: Attach) -> None:
         """Make it the last attach. Raises like `require_current`."""
@@ -514,7 +514,8 @@ class Sessions:
         ttl_s, now_s = self.ttl_s, self._clock()
         if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
             ttl_s = max(ttl_s, session.lease_s)
-        if session.is_returning and now_s < self._returned_s + RETURNING_S:
+        is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
+        if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += self._returned * RETURN_S
         return session.heard_s < now_s - ttl_s
 

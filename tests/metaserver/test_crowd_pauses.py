@@ -77,11 +77,3 @@ def test_a_mount_that_a_proxy_has_accepted_without_a_leader_keeps_its_session_al
         session.heard_s = now_s
         proxied.hear(pb.ClientFrame())
     assert proxy.link.get().alive.add.call_count == 2
-
-
-def test_a_mount_that_must_attach_again_has_a_whole_time_to_live() -> None:
-    proxy = MagicMock(ttl_s=60.0)
-    proxied = ProxiedSession(proxy, Mock(id=1, acked_seq=0), None, None)
-    proxied.stream = MagicMock(snapshot=0)
-    proxied.pass_on(pb.ClientFrame(), [(pb.Request(id=1, statfs=pb.StatFs()), b"")])
-    proxy.link.get().alive.add.assert_called_once_with(1)

@@ -319,11 +319,14 @@ class Raw:
     def send(self, **frame: Any) -> None:
         self.writer.write(framed(pb.ClientFrame(**frame).SerializeToString()))
 
-    async def next(self, *, greeted: bool = True) -> pb.ServerFrame:
+    async def next(self, field: str, *, greeted: bool = True) -> Any:
+        """The field of the next frame that has it. News, such as that of the members, may come at any time."""
         async with asyncio.timeout(DEADLINE_S):
             assert greeted or await self._reader.readexactly(len(MAGIC)) == MAGIC
-            size = int.from_bytes(await self._reader.readexactly(4))
-            return pb.ServerFrame.FromString(await self._reader.readexactly(size))
+            while True:
+                size = int.from_bytes(await self._reader.readexactly(4))
+                if (frame := pb.ServerFrame.FromString(await self._reader.readexactly(size))).HasField(field):
+                    return getattr(frame, field)
 
 
 async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(tmp_path, monkeypatch) -> None:
@@ -337,18 +340,18 @@ async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(t
         idle = await site.mount(first)
         raw, attach = await Raw().connect(first), pb.Attach(volume="other", protocol=1, acknowledges=True, any_node=True)
         raw.send(attach=attach)
-        attached = (await raw.next(greeted=False)).attached  # it has not renewed, so it may have leases
+        attached = await raw.next("attached", greeted=False)  # it has not renewed, so it may have leases
         await idle.renew()
         assert (await idle.lookup(b"f")).errno
 
         async with site.leader.harness.admin_stub() as stub:
             await stub.TransferLeadership(admin_pb2.MemberRequest(name=second.name))
-        end = (await raw.next()).end
+        end = await raw.next("end")
         assert (end.reason, end.stays) == ("attach-again", True)
         raw.send(renew=True)  # as if it had been on its way
         attach.session, attach.secret = attached.session, attached.secret
         raw.send(attach=attach)
-        assert (await raw.next()).attached.resumed
+        assert (await raw.next("attached")).resumed
 
         state = second.server.leader_state
         await until(lambda: not state.leases.grace(attached.volume_id), "the end of the grace period")

@@ -11,7 +11,7 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.sessions import IDLE_S, RETURNING_S, AttachRefused, Sessions
-from keelfs.protos.meta_pb2 import End
+from keelfs.protos.meta_pb2 import Attach, End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.metaserver.bare_stream import bare_stream
 
@@ -191,6 +191,25 @@ async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_the
     bench.now_s += RETURNING_S
     await sessions.sweep()
     assert sessions.get(late.id) is None
+
+
+async def test_a_slow_return_and_an_abandoned_attach_cost_no_session():
+    """An overloaded cluster took back 25 mounts a second, and 395 sessions expired meanwhile."""
+    bench = Bench()
+    sessions = await table(bench, sessions_max=500, ttl_s=4.0)
+    unlucky, *others = [await opened(bench, sessions) for _ in range(400)]
+    for one in (unlucky, *others):
+        sessions.cut_off(one)
+    unlucky.accept(Attach(process=1, search=2))
+    sessions.connect(unlucky, stream := bare_stream(volume=unlucky.volume, session=unlucky.id))
+    sessions.disconnect(unlucky, stream)
+    for at, one in enumerate(others):
+        bench.now_s += 1 / 25
+        sessions.connect(one, bare_stream(volume=one.volume, session=one.id))
+        for back in others[:at]:
+            sessions.spoke(back)
+        await sessions.sweep()
+    assert len(sessions) == 400
 
 
 async def test_when_the_table_is_full_abandoned_sessions_make_room():

@@ -70,7 +70,7 @@ _BY_CODE: Final = {
 #: A node that rejects a certificate closes the connection each time. A crowded one does that to a slow connection, once.
 _TRIES_IF_CUT: Final = 2
 #: A node rejects a certificate at once. An overloaded one keeps a connection waiting for seconds before it closes it.
-REJECTED_WITHIN_S: Final = 2.0
+_REJECTED_WITHIN_S: Final = 2.0
 
 
 class StreamEnded(ClientError):
@@ -137,7 +137,7 @@ async def _open(
             raise explained(ended) from None
         if tls is None:
             raise StreamEnded(StreamEnd.LOST, f"{_CLOSED} without an answer. {TLS_ADVICE}") from None
-        if (waited_s := lease_time() - began_s) > REJECTED_WITHIN_S:
+        if (waited_s := lease_time() - began_s) > _REJECTED_WITHIN_S:
             why = f"{_CLOSED} after {waited_s:.0f} s without an answer; it may be overloaded"
             raise StreamEnded(StreamEnd.LOST, why, pending=True, reset=True) from None
         return None
