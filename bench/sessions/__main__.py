@@ -44,7 +44,6 @@ IDLE_SHARE: Final = 0.05
 LISTING_S: Final = 60.0
 PAUSE_S: Final = 3.0
 MOVE_S: Final = 15.0
-_RETURN_S: Final = 30.0  # for so long after a failover, the real mount's pauses count
 _PHASES: Final = (
     "| phase | wall time | CPU of the leader | of the other nodes | of the mounts | longest call on the real mount |"
 )
@@ -154,7 +153,7 @@ def _work(run: Run, mount: Path, options: argparse.Namespace) -> None:
     run.expect("connections lost without a fault", crowd.ask("reconnects") - reconnects, 0)
 
 
-def _fail(run: Run, mount: Path) -> None:
+def _fail(run: Run, mount: Path, ask_after_s: float) -> None:
     """Kill the follower with the most mounts, and then the leader. Then all mounts ask the new one at once."""
     crowd, followers = run.crowd, run.nodes.addresses()
     del followers[LEADER]
@@ -170,7 +169,7 @@ def _fail(run: Run, mount: Path) -> None:
     time.sleep(2 * LEASE_S)
     with run.phase("the leader is killed") as failover:
         os.kill(run.pids[LEADER], signal.SIGKILL)
-        time.sleep(_RETURN_S)
+        time.sleep(ask_after_s)
     run.goal("the leader is killed: the real mount pauses for", failover.pause_s, PAUSE_S, " s")
     crowd.ask("choose")
     with run.phase("all mounts need the new leader"):
@@ -208,7 +207,7 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     signer = make_client(nodes.tls.ca.parent, CLASS)
     run = Run(nodes, stack.enter_context(Crowd(f"{url}/{CLAIM}", options.sessions, signer)), worker)
     _work(run, mount, options)
-    _fail(run, mount)
+    _fail(run, mount, options.ask_after)
     return run
 
 
@@ -218,6 +217,7 @@ def main() -> int:
     parser.add_argument("--files", type=int, default=10_000, help="in the directory that all list")
     parser.add_argument("--learners", type=int, default=0, help=f"beside {VOTERS} voters")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds of only renewals, reports and polls")
+    parser.add_argument("--ask-after", type=float, default=30.0, help="seconds from the leader's death until all mounts ask")
     parser.add_argument("--logs", type=Path, help="a directory for the logs of the nodes and the real mount")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
     options = parser.parse_args()

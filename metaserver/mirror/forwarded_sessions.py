@@ -95,6 +95,9 @@ class ForwardedSessions:
         if attach.consistency != meta_pb2.LOCAL:
             self._stand_ins.add(session.id)
 
+    def reattached(self, session: int) -> None:
+        """No ending of a mirror stays."""
+
     def left(self, forwarded: Forwarded) -> None:
         self._forwarded_sessions -= {forwarded}
         forwarded.leave()

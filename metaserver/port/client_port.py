@@ -52,6 +52,11 @@ _ATTACH_BYTES: Final = 32 << 10  # of whole frames, which an opening may always 
 _TLS_READ_BYTES: Final = 256 << 10  # up to which each of the two receive buffers of TLS grows
 _FRAME_BYTES: Final = 40  # memory of a held frame beyond its length
 REDIRECTS_PER_S: Final = 64
+#: On connections that are open already, the mounts of a dead node attach in the same millisecond. A thousand attaches would
+#: stop the event loop for longer than an election timeout. So they begin in batches. At this pace, half of all sessions
+#: have begun before their clients try another node (dialer.py).
+ATTACH_BATCH: Final = 32
+_ATTACH_BATCH_S: Final = 0.05
 _ATTACH_TAG: Final = b"\x0a"  # with which only a frame with `attach` begins
 _STANDBY_TAG: Final = b"\x42"
 _STANDS_BY: Final = Ending(End.OK, "standby", "", stays=True)
@@ -95,6 +100,7 @@ class FramedListener(Listener):
         self._current = current
         self._refer = refer
         self._redirects = (0, 0)  # a second, and how many it has had
+        self._batch = asyncio.Semaphore(ATTACH_BATCH)
 
     async def close(self, grace_s: float) -> None:
         while self.standbys.close_one():
@@ -112,6 +118,11 @@ class FramedListener(Listener):
     def _redirected(self) -> int:
         second, count = self._redirects
         return count if second == int(time.monotonic()) else 0
+
+    async def attach_turn(self) -> None:
+        """Wait until one more client may attach on an open connection."""
+        await self._batch.acquire()
+        asyncio.get_running_loop().call_later(_ATTACH_BATCH_S, self._batch.release)
 
     async def begin(self, raw: bytes, who: caller.Caller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
         """Attach a client with its first frame: as the leader, or else as a proxy."""
@@ -320,14 +331,17 @@ class _Connection(asyncio.Protocol):
         self._waiting = self._loop.create_task(body)
 
     async def _attach(self, raw: bytes) -> None:
-        if self._streams is not None and self._session is not None:  # the next stream may be with other SessionStreams
-            self._streams.forget_former(self._session.id)
+        streams, session = self._streams, self._session  # of the stream before. The next may be with other SessionStreams
+        if streams is not None and session is not None:
+            streams.forget_former(session.id)
         self._session, self._opening.is_served = None, True
         if self._is_greeted:  # no handshake has slowed it down
-            await self._port.standbys.turn()
+            await self._port.attach_turn()
             self._port.standbys.remove(self._standby_of, self)
             self._standby_of = 0
         begun = await self._port.begin(raw, self._caller)
+        if streams is not None and session is not None:
+            streams.reattached(session.id)
         self._waiting, self._opening.is_served = None, False
         if isinstance(begun, Ending):
             self._end(begun)

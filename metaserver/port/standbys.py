@@ -5,16 +5,10 @@ A session's secret buys one connection that may stay idle, and nothing else. Its
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-#: Without handshakes to slow them down, the mounts of a dead node attach in the same millisecond. A thousand attaches would
-#: stop the event loop for longer than an election timeout. So they begin in batches. At this pace, half of all sessions
-#: have begun before their clients try another node (dialer.py).
-BATCH: Final = 32
-_BATCH_S: Final = 0.05
 #: Each new standby checks this many older ones, and closes those of ended sessions.
 _CHECKED: Final = 2
 
@@ -34,7 +28,6 @@ class Standbys:
     def __init__(self, may_stand_by: Callable[[int, bytes], bool]) -> None:
         self._may_stand_by = may_stand_by
         self._by_session: OrderedDict[int, _Standby] = OrderedDict()  # the least recently checked one first
-        self._batch = asyncio.Semaphore(BATCH)
 
     def __len__(self) -> int:
         return len(self._by_session)
@@ -65,8 +58,3 @@ class Standbys:
             return False
         self._by_session.popitem(last=False)[1].connection.abort()
         return True
-
-    async def turn(self) -> None:
-        """Wait until one more may attach on an open connection: a standby, or one whose stream has ended."""
-        await self._batch.acquire()
-        asyncio.get_running_loop().call_later(_BATCH_S, self._batch.release)

@@ -22,7 +22,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
 from keelfs.metaserver.proxy.link import Outlet
-from keelfs.metaserver.proxy.returns import Returns
+from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.proxy.shared_leases import READS, stays_in_snapshot
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.serving.renewals import Renewals
@@ -54,7 +54,7 @@ class Proxy:
 
     txn: ReadTxn
     link: CurrentLink
-    returns: Returns
+    reattaches: ReattachQueue
     renewals: Renewals
     interest: CacheInterest
     acknowledgements: Acknowledgements
@@ -133,6 +133,7 @@ class ProxiedSession:
         self.may_lease = attached is not None and not attached.snapshot
         self._may_await_lock = False  # the leader tells only an attached session that it has got one
         self._proxy = proxy
+        self._name = session.identity.partition("/")[0]
         self._channel = channel
         self._attached = attached
         self._unanswered: dict[int, tuple[int, str]] = {}  # by id: the request's bytes and its kind
@@ -148,7 +149,7 @@ class ProxiedSession:
         return self._channel is None or not self._channel.uplink.link.is_open
 
     @property
-    def needs_leader(self) -> bool:
+    def must_attach_at_once(self) -> bool:
         """Whether the mount may hold a lease, or waits for an answer of the last leader."""
         return self.may_lease or self._may_await_lock or bool(self._unanswered)
 
@@ -170,7 +171,7 @@ class ProxiedSession:
         if self._channel is not None:
             self._channel.close()
         if self.stream is not None:
-            self._proxy.returns.discard(self.stream)
+            self._proxy.reattaches.discard(self.stream, self._name)
             self.stream.lane.resume(lambda: None, sum([size for size, _ in self._unanswered.values()]))
         self._unanswered.clear()
 
@@ -225,7 +226,7 @@ class ProxiedSession:
         if self.is_cut_off and frame.detach:
             stream.end(DETACHED)  # the session expires
         elif is_dropped:
-            self._proxy.returns.add(stream, self.session.identity.partition("/")[0])
+            self._proxy.reattaches.add(stream, self._name)
         return here
 
     def _is_for_here(self, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:

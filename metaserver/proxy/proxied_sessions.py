@@ -6,7 +6,7 @@ thousands of mounts that must not take an attach each. So the proxy
 1. has every change in their volumes wait for it, which replaces the watches that the old leader had;
 2. vouches for each mount that has no exclusive lease, as soon as the mount has shown that it is still here;
 3. has the other mounts attach again at once, and those that it vouched for later: at a steady pace, or when they need the
-   leader (returns.py);
+   leader (reattach_queue.py);
 4. ends step 1 when the last of their old caches is gone.
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
@@ -35,7 +35,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
-from keelfs.metaserver.proxy.returns import Returns
+from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
@@ -63,7 +63,6 @@ _LOOK_S: Final = 0.05
 _GATHER_S: Final = 0.25  # the renewals of so long share one of the link, for which the leader asks a majority
 #: After a failover, the mounts that wait for nothing attach again at this pace. A rush would delay those that do wait.
 _RETURNS_PER_S: Final = 32
-_RETURNS_MAX: Final = 32  # at once, with the attaches that wait for the leader. So a busy cluster takes longer
 _VOUCH_S: Final = 0.001  # per mount: delays the first return, so that vouching gets the CPU. All programs wait for that
 _LINK_S: Final = 1.0  # for so long, an attach waits for a link to a known leader
 #: And so much longer for each mount here. Refused mounts go to the leader, where their handshakes would delay the link further.
@@ -96,7 +95,7 @@ class ProxiedSessions:
         self._acknowledgements = acknowledgements
         self._sessions: dict[int, ProxiedSession] = {}
         self._returning: dict[int, ProxiedSession] = {}  # those that are cut off, and wait for their turn to attach again
-        self._attaching = 0
+        self._reattaches = ReattachQueue(link)
         self._term = 0  # of the last link
         self._linked_s = resources.clock()  # when it was last in use
         #: The state here lacks what a leader has. True from link to link, until one is in use or no leader can be reached.
@@ -105,7 +104,7 @@ class ProxiedSessions:
         renewals = Renewals(self._confirmations, lambda error: _NO_LEADER, gather_s=_GATHER_S)
         count = self._sessions.__len__
         self._proxy = Proxy(
-            txn, link, Returns(link), renewals, interest, acknowledgements, open_files, resources.clock, count, local.ttl_s
+            txn, link, self._reattaches, renewals, interest, acknowledgements, open_files, resources.clock, count, local.ttl_s
         )
 
     # --- mounts ---
@@ -118,7 +117,6 @@ class ProxiedSessions:
             return None if is_local else self._without_leader(attach, permit)
         self._proxy.presume(attach.session, attach.open_inodes)
         channel = Channel(uplink, _opening(attach, connected, self._resources.config.name))
-        self._attaching += 1
         try:
             first = await channel.first
             if first is None or first.HasField("end"):
@@ -126,9 +124,6 @@ class ProxiedSessions:
         except BaseException:
             channel.close()
             raise
-        finally:
-            self._attaching -= 1
-            self._proxy.returns.answered(attach.session)
         m = first.attached
         record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
         return self._add(record, attach.process, channel, m)
@@ -180,6 +175,9 @@ class ProxiedSessions:
                 del table[number]
         if number not in self._sessions:
             self._proxy.open_files.drop_session(number)
+
+    def reattached(self, session: int) -> None:
+        self._reattaches.release(session)
 
     # --- the link ---
 
@@ -268,24 +266,22 @@ class ProxiedSessions:
         self._returning = {number: one for number, one in self._sessions.items() if one.stream is not None}
         for number, one in self._returning.items():
             assert one.stream is not None
-            if is_new and not one.needs_leader and one.stream.acknowledges:
+            if is_new and not one.must_attach_at_once and one.stream.acknowledges:
                 # The mount may have left this node unnoticed, and got exclusive leases elsewhere.
                 self._acknowledgements.ping(one.stream, partial(self._vouch, uplink, number, one))
             else:
                 one.stream.end(ATTACH_AGAIN)
         self._link.set(uplink)
-        self._proxy.returns.call()
+        self._reattaches.admit()
 
     def _vouch(self, uplink: Uplink, number: int, proxied: ProxiedSession) -> None:
         if proxied.stream is not None and proxied.stream.ending is None:
             uplink.link.send(vouch=link_pb2.Numbers(numbers=[number]))
 
     async def _return(self, count: int) -> None:
-        """Have `count` vouched mounts attach again, and end as many sessions of this node, so that they get real ones."""
-        count = max(min(count, _RETURNS_MAX - self._attaching), 0)
+        """Have up to `count` vouched mounts attach again, and end as many sessions of this node, so that they get real ones."""
         streams = (one.stream for one in self._returning.values() if one.stream is not None and one.stream.ending is None)
-        for stream in list(itertools.islice(streams, count)):
-            stream.end(ATTACH_AGAIN)
+        self._reattaches.admit_idle(itertools.islice(streams, count))
         for session in list(itertools.islice(self._local, count)):
             await self._local.close(session, expired=True)
 

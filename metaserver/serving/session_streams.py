@@ -386,6 +386,11 @@ class SessionStreams:
         for former in self._former.pop(session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
+    def reattached(self, session: int) -> None:
+        """See Forwarding."""
+        if self._forwarded_sessions is not None:
+            self._forwarded_sessions.reattached(session)
+
     def fence(self, number: int, why: str) -> None:
         """End a session that has lost its grant, or exceeds a limit. It takes no further request."""
         session = self._sessions.get(number)

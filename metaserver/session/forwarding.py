@@ -55,3 +55,6 @@ class Forwarding(Protocol):
 
     def left(self, forwarded: Forwarded) -> None:
         """The mount's stream has ended."""
+
+    def reattached(self, session: int) -> None:
+        """After an ending that `stays`, the mount's next attach was accepted or refused. This node may lead by now."""

@@ -49,9 +49,10 @@ _log = get_logger(__name__)
 
 CLIENT_CHARS_MAX: Final = 1024
 IDLE_S: Final = 10.0  # of silence, after which a session without a stream may be closed when the table is full
-#: Sessions that have lost their node together live longer by RETURN_S for each one that is back, until none has come for
-#: RETURNING_S. Their clients may be waiting behind the others, and an overloaded cluster took back only 25 a second.
-RETURN_S: Final = 0.1
+#: Sessions that have lost their node together live longer by EXTENSION_S for each one that is back, until none has come
+#: for RETURNING_S. Their clients may be waiting behind the others, and an overloaded cluster took back only 25 a second.
+EXTENSION_S: Final = 0.1
+EXTENSION_MAX_S: Final = 300.0  # a dead mount keeps its locks meanwhile
 RETURNING_S: Final = 15.0
 
 
@@ -516,7 +517,7 @@ class Sessions:
             ttl_s = max(ttl_s, session.lease_s)
         is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
-            ttl_s += self._returned * RETURN_S
+            ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
         return session.heard_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:

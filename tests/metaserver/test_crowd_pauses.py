@@ -71,7 +71,7 @@ def test_the_late_attach_of_a_killed_process_does_not_end_its_successor() -> Non
 
 
 def test_a_mount_that_a_proxy_has_accepted_without_a_leader_keeps_its_session_alive() -> None:
-    proxy, session = MagicMock(ttl_s=60.0), Mock(id=1, acked_seq=0)
+    proxy, session = MagicMock(ttl_s=60.0), Mock(id=1, acked_seq=0, identity="")
     proxied = ProxiedSession(proxy, session, None, None)
     for now_s in (0.0, 10.0, 20.0):
         session.heard_s = now_s

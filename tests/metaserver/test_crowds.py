@@ -206,7 +206,7 @@ async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeyp
 async def test_no_session_expires_while_others_are_still_returning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path) as harness:
         first, second = [(await harness.peer()).attached for _ in range(2)]
-    monkeypatch.setattr(sessions, "RETURN_S", 1000)
+    monkeypatch.setattr(sessions, "EXTENSION_S", 1000)
     monkeypatch.setattr(sessions, "RETURNING_S", 1000)
     async with serving(tmp_path, volume=False) as harness:
         table = harness.server.leader_state.sessions

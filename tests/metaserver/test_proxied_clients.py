@@ -290,7 +290,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)
         [proxied] = streams_at(proxy)._forwarded.values()  # noqa: SLF001
-        await until(lambda: not proxied.needs_leader, "the first renewal")
+        await until(lambda: not proxied.must_attach_at_once, "the first renewal")
         async with site.leader.harness.admin_stub() as stub:
             await stub.TransferLeadership(admin_pb2.MemberRequest(name=other.name))
         session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)

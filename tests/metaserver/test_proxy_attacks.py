@@ -23,10 +23,10 @@ from test_proxies import Mount, Site, leader_answers, nodes, site  # noqa: F401
 from test_server_real_cluster import Node, grown
 
 from keelfs.metaserver.proxy import downlink, link, proxied_session, proxied_sessions, uplink
+from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.serving import queries
 from keelfs.metaserver.session import budgets, lease_period, open_files
 from keelfs.metaserver.session.endings import EXPIRED
-from keelfs.metaserver.session.outbox import Outbox
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -34,6 +34,7 @@ from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.metaserver.bare_stream import bare_stream
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -268,10 +269,9 @@ async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: 
 
 async def test_a_mount_that_does_not_read_keeps_no_other_from_attaching_again() -> None:
     """Its stream has ended, but stays until the connection is cut."""
-    streams = [Outbox(), Outbox()]
-    sessions = SimpleNamespace(
-        _attaching=0, _returning={at: SimpleNamespace(stream=one) for at, one in enumerate(streams)}, _local=()
-    )
+    streams = [bare_stream(session=at) for at in range(2)]
+    returning = {one.session: SimpleNamespace(stream=one) for one in streams}
+    sessions = SimpleNamespace(_reattaches=ReattachQueue(Mock()), _returning=returning, _local=())
     for _ in streams:
         await proxied_sessions.ProxiedSessions._return(sessions, 1)
     assert all(one.ending for one in streams)

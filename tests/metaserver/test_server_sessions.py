@@ -10,7 +10,7 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.sessions import IDLE_S, RETURNING_S, AttachRefused, Sessions
+from keelfs.metaserver.session.sessions import EXTENSION_MAX_S, IDLE_S, RETURNING_S, AttachRefused, Sessions
 from keelfs.protos.meta_pb2 import Attach, End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.metaserver.bare_stream import bare_stream
@@ -210,6 +210,19 @@ async def test_a_slow_return_and_an_abandoned_attach_cost_no_session():
             sessions.spoke(back)
         await sessions.sweep()
     assert len(sessions) == 400
+
+
+async def test_mounts_that_trickle_back_do_not_keep_a_dead_one_alive(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.sessions.EXTENSION_S", 1000)
+    bench = Bench()
+    sessions = await table(bench)
+    dead, slow = await opened(bench, sessions), await opened(bench, sessions)
+    sessions.cut_off(dead)
+    sessions.cut_off(slow)
+    bench.now_s += sessions.ttl_s + EXTENSION_MAX_S + 1
+    sessions.connect(slow, bare_stream(volume=slow.volume, session=slow.id))
+    await sessions.sweep()
+    assert list(sessions) == [slow]
 
 
 async def test_when_the_table_is_full_abandoned_sessions_make_room():

@@ -18,7 +18,7 @@ from test_proxies import Site
 
 from keelfs.client.session import placement
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.metaserver.port import standbys
+from keelfs.metaserver.port import client_port, standbys
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import PING, framed
@@ -86,7 +86,7 @@ async def test_a_standby_connection_that_breaks_at_the_same_moment_costs_only_a_
 async def test_a_standby_that_is_replaced_gives_up_its_turn(site: Site, meta: MetaClient, monkeypatch) -> None:
     """Otherwise one session could queue any number of attaches."""
     never = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(port_of(site).standbys, "turn", turn := Mock(return_value=never))
+    monkeypatch.setattr(port_of(site), "attach_turn", turn := Mock(return_value=never))
     meta.dialer.standby._held.stream._transport.write(framed(pb.ClientFrame(attach={}).SerializeToString()))
     await until(lambda: turn.called, "the attach to wait")
     async with connected(meta) as stream:
@@ -143,8 +143,8 @@ async def test_connections_of_ended_sessions_do_not_pile_up() -> None:
 
 
 async def test_standbys_attach_in_batches() -> None:
-    table = standbys.Standbys(Mock())
-    turns = [asyncio.create_task(table.turn()) for _ in range(2 * standbys.BATCH)]
+    port = client_port.FramedListener(Mock(), Mock())
+    turns = [asyncio.create_task(port.attach_turn()) for _ in range(2 * client_port.ATTACH_BATCH)]
     await asyncio.sleep(0)
-    assert sum(one.done() for one in turns) == standbys.BATCH
+    assert sum(one.done() for one in turns) == client_port.ATTACH_BATCH
     await asyncio.wait_for(asyncio.gather(*turns), DEADLINE_S)

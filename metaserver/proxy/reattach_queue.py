@@ -1,0 +1,83 @@
+"""Has the mounts of a proxy attach again after a failover, a limited number at a time.
+
+If thousands attached at once, they would delay the link's renewal until it closes. Then all of them would need TLS handshakes.
+A mount that waits here keeps its connection, its caches and its session, and has no timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter, OrderedDict
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from keelfs.metaserver.limits.owners import FairQueue, leaves_reserve
+from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos.lease_times import LEASE_S
+
+#: A mount has a slot from ATTACH_AGAIN until its attach is answered. So the pace follows that of the leader.
+SLOTS: Final = 128
+RESERVE: Final = 32  # slots for identities that have few
+IDLE_SLOTS: Final = 32  # mounts that have asked for nothing get none beyond these
+SLOT_S: Final = LEASE_S  # after so long, a mount that does not attach here loses its slot
+
+
+class _Slot(NamedTuple):
+    name: str
+    timer: asyncio.TimerHandle
+
+
+class ReattachQueue:
+    """Identities take turns, and so do the tokens of each. `name` is that of an identity, without a token's label."""
+
+    def __init__(self, link: CurrentLink) -> None:
+        self._link = link
+        self._waiting: OrderedDict[str, FairQueue[Stream]] = OrderedDict()  # by name, the next one first
+        self._slots: dict[int, _Slot] = {}  # by session
+        self._taken: Counter[str] = Counter()  # slots, by name
+
+    def add(self, stream: Stream, name: str) -> None:
+        """The stream is cut off, and has a request for the leader."""
+        self._waiting.setdefault(name, FairQueue()).add(stream.lane.owner, stream)
+        self.admit()
+
+    def discard(self, stream: Stream, name: str) -> None:
+        if (streams := self._waiting.get(name)) is not None:
+            streams.discard(stream.lane.owner, stream)
+            if not streams:
+                del self._waiting[name]
+
+    def release(self, session: int) -> None:
+        """The session's attach is over, or has not come in time."""
+        if (slot := self._slots.pop(session, None)) is not None:
+            slot.timer.cancel()
+            self._taken -= Counter([slot.name])
+            self.admit()
+
+    def admit(self) -> None:
+        """Fill the free slots. Call this when there is a new link."""
+        while (name := self._next_name()) is not None and self._link.get() is not None:
+            self._waiting.move_to_end(name)
+            self.discard(stream := next(iter(self._waiting[name])), name)
+            self._end_stream(stream, name)
+
+    def admit_idle(self, streams: Iterable[Stream]) -> None:
+        """Fill slots with the first of these streams, which are cut off and have asked for nothing."""
+        for stream in list(itertools.islice(streams, max(IDLE_SLOTS - len(self._slots), 0))):
+            self._end_stream(stream, "")
+
+    def _next_name(self) -> str | None:
+        if (free := SLOTS - len(self._slots)) <= 0:
+            return None
+        return next((name for name in self._waiting if leaves_reserve(self._taken[name], free, RESERVE)), None)
+
+    def _end_stream(self, stream: Stream, name: str) -> None:
+        if stream.ending is not None or (uplink := self._link.get()) is None:
+            return
+        uplink.alive.add(session := stream.session)  # so it has a whole time to live for the attach
+        stream.end(ATTACH_AGAIN)
+        if session not in self._slots:
+            self._slots[session] = _Slot(name, asyncio.get_running_loop().call_later(SLOT_S, self.release, session))
+            self._taken[name] += 1
