@@ -188,8 +188,8 @@ def _keep_logs(home: Path, directory: Path | None) -> None:
 
 def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -> Run:
     nodes = ClusterNodes(home, VOTERS, options.learners)
-    stack.callback(_keep_logs, home, options.logs)
     stack.callback(nodes.stop)
+    stack.callback(_keep_logs, home, options.logs)
     nodes.start()
     assert nodes.tls is not None
     make_volume(nodes, VOLUME, home / "objects")
