@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from keelfs.metaserver.limits.owners import FairQueue, leaves_reserve
-from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink
+from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S
 
@@ -21,7 +21,7 @@ from keelfs.protos.lease_times import LEASE_S
 SLOTS: Final = 128
 RESERVE: Final = 32  # slots for identities that have few
 IDLE_SLOTS: Final = 32  # mounts that have asked for nothing get none beyond these
-SLOT_S: Final = LEASE_S  # after so long, a mount that does not attach here loses its slot
+SLOT_S: Final = LEASE_S  # a slot lasts no longer, because its mount may be dead or at another node
 
 
 class _Slot(NamedTuple):
@@ -58,23 +58,24 @@ class ReattachQueue:
 
     def admit(self) -> None:
         """Fill the free slots. Call this when there is a new link."""
-        while (name := self._next_name()) is not None and self._link.get() is not None:
+        while (name := self._next_name()) is not None and (uplink := self._link.get()) is not None:
             self._waiting.move_to_end(name)
             self.discard(stream := next(iter(self._waiting[name])), name)
-            self._end_stream(stream, name)
+            self._end_stream(uplink, stream, name)
 
     def admit_idle(self, streams: Iterable[Stream]) -> None:
         """Fill slots with the first of these streams, which are cut off and have asked for nothing."""
-        for stream in list(itertools.islice(streams, max(IDLE_SLOTS - len(self._slots), 0))):
-            self._end_stream(stream, "")
+        if (uplink := self._link.get()) is not None:
+            for stream in list(itertools.islice(streams, max(IDLE_SLOTS - len(self._slots), 0))):
+                self._end_stream(uplink, stream, "")
 
     def _next_name(self) -> str | None:
         if (free := SLOTS - len(self._slots)) <= 0:
             return None
         return next((name for name in self._waiting if leaves_reserve(self._taken[name], free, RESERVE)), None)
 
-    def _end_stream(self, stream: Stream, name: str) -> None:
-        if stream.ending is not None or (uplink := self._link.get()) is None:
+    def _end_stream(self, uplink: Uplink, stream: Stream, name: str) -> None:
+        if stream.ending is not None:
             return
         uplink.alive.add(session := stream.session)  # so it has a whole time to live for the attach
         stream.end(ATTACH_AGAIN)

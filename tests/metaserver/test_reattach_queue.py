@@ -9,12 +9,12 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from test_proxied_clients import client, look, streams_at
+from test_proxied_clients import client, look, patient, streams_at  # noqa: F401
 from test_proxies import Raw, Site
 from test_server_real_cluster import Node, grown
 
 from keelfs.metaserver.port.client_port import FramedListener
-from keelfs.metaserver.proxy import proxied_sessions, reattach_queue
+from keelfs.metaserver.proxy import proxied_session, proxied_sessions, reattach_queue
 from keelfs.metaserver.proxy.reattach_queue import IDLE_SLOTS, RESERVE, SLOTS, ReattachQueue
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import admin_pb2
@@ -25,7 +25,9 @@ from tests.waiting import until
 
 @pytest.fixture
 def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only an attach frees it."""
+    """Only an attach frees it. The mounts outlast a slow failover."""
+    monkeypatch.setattr(proxied_session, "LEASE_S", 1000)
+    monkeypatch.setattr("keelfs.client.session.cache_lease.TRUSTED_S", 1000)
     monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     monkeypatch.setattr(reattach_queue, "SLOTS", 1)
     monkeypatch.setattr(reattach_queue, "SLOT_S", 1000)
@@ -81,6 +83,7 @@ async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_p
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
         proxy, other = site.followers
+        await (await site.mount(proxy)).close()  # the proxy has the volume and a link now
         async with client(site, proxy, proxy.listen) as first, client(site, proxy, proxy.listen) as second:
             await asyncio.gather(look(first), look(second))
             streams = streams_at(proxy)
@@ -92,6 +95,7 @@ async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_p
             await until(lambda: held, "a new link")
             made = [one.change(pb.Request(unlink=pb.Unlink(parent=one.root, name=b"f"))) for one in (first, second)]
             await until(lambda: sum(len(list(one)) for one in sessions._reattaches._waiting.values()) == 2, "the requests")
+            monkeypatch.setattr(sessions, "_on_linked", on_linked)
             on_linked(held[-1])
             answers = await asyncio.wait_for(asyncio.gather(*made, return_exceptions=True), 60)
             assert [one.errno for one in answers] == [errno.ENOENT] * 2
