@@ -28,6 +28,8 @@ from tests.waiting import until
 #: Small files, and nothing kept beyond what the state lacks, so that state images happen.
 RAFT_LOG = RaftLogOptions(wal=WalOptions(segment_bytes=64 << 10, first_segment_bytes=16 << 10), retain_bytes=0)
 TIMING = Timing(heartbeat_s=0.05, election_min_s=0.6, election_max_s=1.2)
+#: All nodes share an event loop. With this, a slow disk or a busy machine does not depose their leader.
+PATIENT = Timing(heartbeat_s=0.05, election_min_s=600, election_max_s=1200, read_s=60)
 
 
 class ListCapture:
@@ -90,6 +92,7 @@ class Node:
         self.leading: list[bool] = []
         self.replicator: ClusterReplicator | None = None
         self.policy: SyncPolicy | None = None
+        self.timing = TIMING
 
     @property
     def up(self) -> ClusterReplicator:
@@ -106,7 +109,7 @@ class Node:
         """With the state that is durable in the machine: all or nothing of it."""
         if self.machine.index_durable != self.machine.index_applied:
             self.machine = ListMachine()
-        options = ClusterOptions(self.name, self.peer, None, timing=TIMING, raft_log=RAFT_LOG)
+        options = ClusterOptions(self.name, self.peer, None, timing=self.timing, raft_log=RAFT_LOG)
         self.replicator = ClusterReplicator(self.path, self.machine, options, policy=self.policy)
         self.replicator.on_leading = self.leading.append
         await self.replicator.start()
@@ -118,10 +121,11 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, root: Path, policy: SyncPolicy | None = None) -> None:
+    def __init__(self, root: Path, policy: SyncPolicy | None = None, timing: Timing = TIMING) -> None:
         """`policy`: where all nodes sync."""
         self.root = root
         self.policy = policy
+        self.timing = timing
         self.nodes: dict[str, Node] = {}
 
     def new(self, name: str) -> Node:
@@ -129,7 +133,7 @@ class Cluster:
         path = self.root / name
         path.mkdir()
         node = self.nodes[name] = Node(name, path, peer)
-        node.policy = self.policy
+        node.policy, node.timing = self.policy, self.timing
         return node
 
     async def found(self, count: int) -> None:

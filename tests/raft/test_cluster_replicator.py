@@ -15,7 +15,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from cluster_in_process import TIMING, Cluster, Node
+from cluster_in_process import PATIENT, TIMING, Cluster, Node
 
 from keelfs.raft import membership as members
 from keelfs.raft.cluster.replicator import ClusterReplicator
@@ -26,10 +26,12 @@ from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.sync_policy import FixedPolicy
 from tests.waiting import let_pass, let_pass_async, until
 
+needs_timeouts = pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])
+
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
-    cluster = Cluster(tmp_path)
+async def cluster(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Cluster]:
+    cluster = Cluster(tmp_path, timing=getattr(request, "param", PATIENT))
     await cluster.found(3)
     yield cluster
     await cluster.stop()
@@ -77,6 +79,7 @@ async def test_a_read_barrier_at_a_follower_waits_for_what_was_acknowledged_befo
         assert len(follower.machine.items) >= count
 
 
+@needs_timeouts
 async def test_the_death_of_a_leader_loses_nothing_and_doubles_nothing(cluster: Cluster) -> None:
     for number in range(20):
         await cluster.propose(b"%d" % number)
@@ -102,6 +105,7 @@ async def test_leadership_is_handed_over_and_nobody_else_is_asked(cluster: Clust
         await cluster.leader().up.transfer("nobody")
 
 
+@needs_timeouts
 async def test_all_nodes_stop_and_come_back(cluster: Cluster) -> None:
     for number in range(30):
         await cluster.propose(b"%d" % number)
@@ -113,6 +117,7 @@ async def test_all_nodes_stop_and_come_back(cluster: Cluster) -> None:
     await cluster.even()
 
 
+@needs_timeouts
 async def test_members_come_and_go_one_at_a_time_and_never_at_the_price_of_the_quorum(cluster: Cluster) -> None:
     leader = cluster.leader()
     others = [name for name in cluster.nodes if name != leader.name]
@@ -182,6 +187,7 @@ async def test_e_self_check_a_node_with_another_state_stops_and_says_where(clust
         await wrong.up.read_barrier()
 
 
+@needs_timeouts
 async def test_a_leader_with_another_state_is_the_one_that_stops(cluster: Cluster) -> None:
     leader = cluster.leader()
     leader.machine.wrong_at = leader.machine.index_applied + 3
@@ -221,7 +227,7 @@ async def test_proposals_beyond_the_queue_are_refused_and_the_others_answered(cl
 
 async def test_every_call_has_one_answer_while_a_thread_syncs(tmp_path: Path) -> None:
     """On a slow disk the node's inputs wait for the end of each sync, in their order."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False))
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
     try:
         await cluster.found(3)
         leader = cluster.leader().up
@@ -250,7 +256,7 @@ def _held_sync(leader: ClusterReplicator) -> threading.Event:
 
 async def test_what_is_proposed_during_a_sync_is_flushed_at_its_end(tmp_path: Path) -> None:
     """Not at the next heartbeat, of which there is none here."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False))
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
     try:
         await cluster.found(1)
         leader = cluster.leader().up
@@ -269,7 +275,7 @@ async def test_what_is_proposed_during_a_sync_is_flushed_at_its_end(tmp_path: Pa
 
 async def test_a_node_that_was_stopped_during_a_sync_does_nothing_more(tmp_path: Path) -> None:
     """Its timer fires during the sync, and is handled after it: when the replicator is closing."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False))
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
     await cluster.found(1)
     leader = cluster.leader().up
     tick, ticks = leader._node.tick, itertools.count()
@@ -293,6 +299,7 @@ async def test_a_node_that_was_stopped_during_a_sync_does_nothing_more(tmp_path:
     assert next(ticks) == seen + 1
 
 
+@needs_timeouts
 async def test_without_a_majority_nothing_is_acknowledged_and_leadership_ends(cluster: Cluster) -> None:
     leader = cluster.leader()
     for node in cluster.nodes.values():
@@ -317,6 +324,7 @@ async def test_a_state_machine_that_is_overloaded_is_given_no_more_than_a_bounde
     await cluster.even()
 
 
+@needs_timeouts
 async def test_a_node_whose_state_machine_breaks_falls_silent_and_the_others_elect(cluster: Cluster) -> None:
     leader = cluster.leader()
 
@@ -341,6 +349,7 @@ async def test_when_a_leader_fails_its_calls_are_answered_before_its_owner_is_to
     assert {type(call.exception()) for call in calls} == {Stopped}
 
 
+@needs_timeouts
 async def test_a_defect_in_the_node_stops_it(cluster: Cluster) -> None:
     leader = cluster.leader()
 
@@ -382,7 +391,7 @@ async def test_a_long_backlog_leaves_the_loop_to_others_whatever_arrives_meanwhi
 @pytest.fixture
 async def slow_disk(tmp_path: Path) -> AsyncIterator[tuple[Node, threading.Event]]:
     """A single node whose syncs wait for the event."""
-    cluster = Cluster(tmp_path, FixedPolicy(inline=False))
+    cluster = Cluster(tmp_path, FixedPolicy(inline=False), PATIENT)
     await cluster.found(1)
     node, ready = cluster.leader(), threading.Event()
     sync = node.up._raft_log.sync
