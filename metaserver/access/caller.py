@@ -58,12 +58,16 @@ class Caller:
 
     @property
     def name(self) -> str:
-        """The name whose grants apply."""
-        return self.identity.partition("/")[0]
+        return name_of(self.identity)
 
     def depends_on(self, name: str) -> bool:
         """Whether a change of this name's grants concerns the caller."""
         return name in (self.name, self.issuer) or (self.mirror is not None and name == self.mirror.name)
+
+
+def name_of(identity: str) -> str:
+    """The name whose grants apply: the identity without a token's label."""
+    return identity.partition("/")[0]
 
 
 def of_connection(transport: asyncio.BaseTransport) -> Caller:

@@ -20,6 +20,7 @@ from typing import Final
 from keelfs.core import footprint
 from keelfs.core.errors import CorruptState
 from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX, gist
 from keelfs.metaserver.proxy.link import Outlet
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
@@ -133,7 +134,7 @@ class ProxiedSession:
         self.may_lease = attached is not None and not attached.snapshot
         self._may_await_lock = False  # the leader tells only an attached session that it has got one
         self._proxy = proxy
-        self._name = session.identity.partition("/")[0]
+        self._name = name_of(session.identity)
         self._channel = channel
         self._attached = attached
         self._unanswered: dict[int, tuple[int, str]] = {}  # by id: the request's bytes and its kind

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from keelfs.core.access.grant import ALL_VOLUMES
+from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Policy, covering_grant
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of, reserves
@@ -56,7 +57,7 @@ def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimi
         return covering_grant(grants, other.volume, other.path) == grant
 
     def has_name(one: Occupant) -> bool:
-        return one.identity.partition("/")[0] == caller.name
+        return name_of(one.identity) == caller.name
 
     def has_grant(one: Occupant) -> bool:
         is_in_volume = grant.volume == ALL_VOLUMES or one.volume == permit.subtree.volume

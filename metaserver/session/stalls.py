@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import Caller, name_of
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
 from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import admin_pb2
@@ -67,7 +67,7 @@ class Stalls:
         if not self._stalls:
             return None
         owner = owner_of(caller)
-        of_name = [pair for pair in self._recent() if pair[1].identity.partition("/")[0] == caller.name]
+        of_name = [pair for pair in self._recent() if name_of(pair[1].identity) == caller.name]
         nearby = [pair for pair in of_name if pair[1].address == caller.address]
         if caller.insecure:
             own = nearby = [pair for pair in nearby if pair[1].session == session]

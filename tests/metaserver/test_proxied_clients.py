@@ -32,7 +32,7 @@ from keelfs.metaserver.serving.attachments import Attachments
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import AttachRefused
 from keelfs.protocol.client_stream import ClientStream, Disconnected
-from keelfs.protos import admin_pb2, link_pb2
+from keelfs.protos import link_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import framed
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
@@ -291,8 +291,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         await look(meta)
         [proxied] = streams_at(proxy)._forwarded.values()  # noqa: SLF001
         await until(lambda: not proxied.must_attach_at_once, "the first renewal")
-        async with site.leader.harness.admin_stub() as stub:
-            await stub.TransferLeadership(admin_pb2.MemberRequest(name=other.name))
+        await site.transfer_leadership(other)
         session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)
         session.heard_s = heard_s = session.heard_s - 1
         await until(lambda: session.heard_s > heard_s, "a heartbeat")
@@ -374,8 +373,7 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
         monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
         monkeypatch.setattr(ClientStream, "connect", None)
         session.stream.lease_ends_s = 0.0
-        async with site.leader.harness.admin_stub() as stub:
-            await stub.TransferLeadership(admin_pb2.MemberRequest(name=other.name))
+        await site.transfer_leadership(other)
         await until(lambda: meta.connector.reconnects, "the return on the same connection")
 
 
@@ -387,8 +385,7 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
         session, successor = meta.session_id, proxy if leads_next else other
         # A client whose request waits for a second asks the other nodes, and that must not end it.
         monkeypatch.setattr(ClientStream, "connect", AsyncMock(side_effect=Disconnected(cause=ConnectionRefusedError())))
-        async with site.leader.harness.admin_stub() as stub:
-            await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
+        await site.transfer_leadership(successor)
         async with asyncio.timeout(DEADLINE_S):
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)

@@ -84,6 +84,10 @@ class Site:
 
         return await until(attached, "an attach")
 
+    async def transfer_leadership(self, successor: Node) -> None:
+        async with self.leader.harness.admin_stub() as stub:
+            await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
+
     @property
     def unfinished(self) -> int:
         return self.leader.server.leader_state.tables.acknowledgements.unfinished
@@ -344,8 +348,7 @@ async def test_a_failover_keeps_connections_and_caches_and_waits_for_no_attach(t
         await idle.renew()
         assert (await idle.lookup(b"f")).errno
 
-        async with site.leader.harness.admin_stub() as stub:
-            await stub.TransferLeadership(admin_pb2.MemberRequest(name=second.name))
+        await site.transfer_leadership(second)
         end = await raw.next("end")
         assert (end.reason, end.stays) == ("attach-again", True)
         raw.send(renew=True)  # as if it had been on its way

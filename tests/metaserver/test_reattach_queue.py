@@ -11,13 +11,12 @@ from unittest.mock import Mock
 import pytest
 from test_proxied_clients import client, look, patient, streams_at  # noqa: F401
 from test_proxies import Raw, Site
-from test_server_real_cluster import Node, grown
+from test_server_real_cluster import grown
 
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions, reattach_queue
 from keelfs.metaserver.proxy.reattach_queue import IDLE_SLOTS, RESERVE, SLOTS, ReattachQueue
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.metaserver.bare_stream import bare_stream
 from tests.waiting import until
@@ -33,14 +32,9 @@ def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reattach_queue, "SLOT_S", 1000)
 
 
-async def transfer(site: Site, successor: Node) -> None:
-    async with site.leader.harness.admin_stub() as stub:
-        await stub.TransferLeadership(admin_pb2.MemberRequest(name=successor.name))
-
-
 @pytest.mark.usefixtures("one_slot")
-async def test_a_mount_that_waits_for_a_slot_keeps_its_lease_and_reads(tmp_path, monkeypatch) -> None:
-    """When 3,300 mounts attached at once, the link closed, and sessions expired."""
+async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypatch) -> None:
+    """When 3,300 mounts attached at once, the link closed."""
     async with grown(tmp_path) as nodes:
         site = Site(nodes, "other")
         await site.leader.harness.make_volume("other")
@@ -51,7 +45,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease_and_reads(tmp_path,
         first.send(renew=True)
         await asyncio.gather(second.renew(), gone.renew())
         await until(lambda: not any(one.may_lease for one in streams_at(proxy)._forwarded.values()), "the renewals")
-        await transfer(site, successor)
+        await site.transfer_leadership(successor)
         state = await until(lambda: successor.server.leader_state, "a new leader")
         await until(lambda: state.sessions.get(second.attached.session).is_vouched, "the proxy to vouch")
 
@@ -91,7 +85,7 @@ async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_p
             sessions, held = streams._forwarded_sessions, []
             on_linked = sessions._on_linked
             monkeypatch.setattr(sessions, "_on_linked", held.append)
-            await transfer(site, proxy if new_leader == "the proxy" else other)
+            await site.transfer_leadership(proxy if new_leader == "the proxy" else other)
             await until(lambda: held, "a new link")
             made = [one.change(pb.Request(unlink=pb.Unlink(parent=one.root, name=b"f"))) for one in (first, second)]
             await until(lambda: sum(len(list(one)) for one in sessions._reattaches._waiting.values()) == 2, "the requests")

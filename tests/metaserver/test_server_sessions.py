@@ -194,7 +194,7 @@ async def test_the_mounts_of_a_lost_link_keep_their_sessions_while_others_of_the
 
 
 async def test_a_slow_return_and_an_abandoned_attach_cost_no_session():
-    """An overloaded cluster took back 25 mounts a second, and 395 sessions expired meanwhile."""
+    """An overloaded cluster took back only 25 mounts a second."""
     bench = Bench()
     sessions = await table(bench, sessions_max=500, ttl_s=4.0)
     unlucky, *others = [await opened(bench, sessions) for _ in range(400)]
