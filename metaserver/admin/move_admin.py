@@ -9,7 +9,7 @@ from typing import Final
 from keelfs.core import entry as ops
 from keelfs.core import quarantine
 from keelfs.core.cluster import catalog, moves
-from keelfs.core.cluster.moves import Phase
+from keelfs.core.cluster.moves import UNCOMMITTED, Phase
 from keelfs.core.model import Volume
 from keelfs.core.ops.leave_volume import Leave
 from keelfs.core.ops.receive_volume import Receive
@@ -29,7 +29,6 @@ COPIES_MAX: Final = 4
 #: A target takes keys only while its disk has so many times the reserve. Its state file never shrinks, so its other volumes
 #: would still be refused after an abort. Keys that are not written yet, and the removal of the copy, need space too.
 _RESERVES: Final = 4
-_COPYING: Final = (Phase.COPYING, Phase.PAUSED)
 _STEPS: Final = ("receive_volume", "raise_numbers", "leave_volume")
 
 
@@ -55,14 +54,14 @@ class MoveAdmin(GroupAdmin):
     async def _begin(self, leader_state: LeaderState, volume: Volume, group: int, by: str, *, replace_copy: bool) -> None:
         """Do nothing if the volume is in that group, or on its way."""
         move, target = moves.find(self._txn, volume.id), catalog.group(self._txn, group)
-        if group == (move.group if move.phase in _COPYING else self._resources.config.group):
+        if group == (move.group if move.phase in UNCOMMITTED else self._resources.config.group):
             return
-        copies = sum(moves.find(self._txn, one).phase in _COPYING for one in leader_state.moving.departures)
+        copies = sum(moves.find(self._txn, one).phase in UNCOMMITTED for one in leader_state.moving.departures)
         refusals = {
             f"there is no Raft group {group}; `keelfs cluster group list` shows the groups": target is None,
             f"Raft group {group} is drained; choose another, or use `keelfs cluster group add`": target and target.draining,
             "it is being loaded or destroyed": not volume.is_live,
-            f"it is moving to Raft group {move.group}; wait for that, or use --abort": move.phase in _COPYING,
+            f"it is moving to Raft group {move.group}; wait for that, or use --abort": move.phase in UNCOMMITTED,
             f"its move from Raft group {move.group} has not finished; wait for that": move.phase is Phase.ARRIVED,
             f"{copies} volumes are leaving its Raft group already; wait for one of them": copies >= COPIES_MAX,
         }

@@ -1,6 +1,6 @@
 """The source's leader takes one volume through the steps of its move (docs/internals/moves.md). The target only answers.
 
-Each step begins by reading the volume's record, so a new leader continues. Only the keys that have changed since they were sent
+Each step begins by reading the move's record, so a new leader continues. Only the keys that have changed since they were sent
 are in memory. Without them, a copy begins again.
 """
 
@@ -35,7 +35,7 @@ PATIENCE_S: Final = 60.0
 #: and if the last keys take longer than this during the pause.
 PAUSE_S: Final = 4.0
 AGAIN_S: Final = 0.1
-#: The volume is paused after a round that took no longer, because the last one has about as much to send.
+#: The source pauses the volume after a round this short, because the last round will take about as long.
 _SHORT_ROUND_S: Final = 0.2
 _ROUNDS_MAX: Final = 50
 _CHANGED_MAX: Final = 2_000_000  # some 200 MB
@@ -81,14 +81,14 @@ class Departure:
         self._volume = volume
         self._changed: dict[bytes, None] | None = None  # keys, during a copy
         self._why_abort = ""
-        self._left_ns = 0  # the steady time of an entry after the commit
+        self._left_ns = 0  # the steady time just before this leader removed the keys
         self._released_ns = 0  # a steady time after the first group has got the new place
         self.sent = 0
         self.trouble = ""
 
     def abort(self, why: str) -> None:
         """Abort the move before its next step, unless it is committed by then."""
-        if self._move.phase in (Phase.COPYING, Phase.PAUSED):
+        if self._move.phase in moves.UNCOMMITTED:
             self._why_abort = self._why_abort or why
 
     def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
@@ -130,22 +130,22 @@ class Departure:
         return moves.find(self._txn, self._volume)
 
     @property
-    def _record(self) -> Volume:
+    def _volume_record(self) -> Volume:
         return codec.decode_volume(self._volume, self._txn.get(keys.volume(self._volume)) or b"")
 
-    async def _log(self, step: Leave, move: Move, *, batches: int = 0, removed: Sequence[bytes] = ()) -> None:
+    async def _log_step(self, step: Leave, move: Move, *, batches: int = 0, removed: Sequence[bytes] = ()) -> None:
         if removed:
             await self._source.wait_for_capacity()
         op = LeaveVolume(self._volume, step, move.group, move.attempt, batches, tuple(removed), self._why_abort)
         require_success(await self._source.log(op))
 
     def _step(self, step: Receive, move: Move) -> ReceiveVolume:
-        """The ticket has the count from before the commit."""
-        before = move.moves - move.is_away
-        return ReceiveVolume(self._volume, step, self._record.name, catalog.own_group(self._txn), before, move.attempt)
+        """The commit adds one to `moves`, but the ticket keeps the earlier count."""
+        name, before = self._volume_record.name, move.moves - move.is_away
+        return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), before, move.attempt)
 
-    async def _finish(self, group: int, step: ReceiveVolume) -> None:
-        """Repeat a step until the target has no more work with it."""
+    async def _complete(self, group: int, step: ReceiveVolume) -> None:
+        """Repeat a step while the target reports more work. Unlike `_insist`, this raises at the first failure."""
         while (result := (await self._source.send(group, step)).result).count:
             pass
         require_success(result)
@@ -158,14 +158,14 @@ class Departure:
                 await self._copy(move)
             except (FsError, CorruptState) as error:
                 self.abort(_text(error))
-        if self._why_abort and (move := self._move).phase in (Phase.COPYING, Phase.PAUSED):
-            await self._log(Leave.ABORT, move)
+        if self._why_abort and (move := self._move).phase in moves.UNCOMMITTED:
+            await self._log_step(Leave.ABORT, move)
             _log.warning("the move of a volume was aborted", volume=self._volume, group=move.group, why=self._why_abort)
         self._why_abort = ""
 
     async def _copy(self, move: Move) -> None:
         """Begin a new attempt, send all keys, and commit. Raises FsError if the attempt has failed."""
-        await self._log(Leave.BEGIN, move)
+        await self._log_step(Leave.BEGIN, move)
         move, self.sent, self._changed = self._move, 0, {}
         try:
             asked_ns = self._source.steady_ns()
@@ -176,10 +176,10 @@ class Departure:
             await self._send_keys(batches, move_keys.scan(self._txn, self._volume), shift_ns)
             if not move.is_away:
                 await self._catch_up(batches, shift_ns)
-                await self._log(Leave.PAUSE, move)
+                await self._log_step(Leave.PAUSE, move)
             await self._send_rest(move, batches, shift_ns)
             self._require_wanted()
-            await self._log(Leave.COMMIT, move, batches=batches.count)
+            await self._log_step(Leave.COMMIT, move, batches=batches.count)
         finally:
             self._changed = None
 
@@ -206,7 +206,7 @@ class Departure:
         return changed
 
     async def _send_keys(self, batches: _Batches, found: Iterable[bytes], shift_ns: int) -> None:
-        record = self._record
+        record = self._volume_record
         async for key in paced(found):
             self._require_wanted()
             for change in move_keys.changes(self._txn, record, key, shift_ns) if key else ():
@@ -242,8 +242,8 @@ class Departure:
         """Have the targets of aborted moves delete their copies. One that is down must not hold back the others."""
 
         async def discard(group: int, count: int, attempt: int) -> None:
-            await self._finish(group, ReceiveVolume(self._volume, Receive.DISCARD, moves=count, attempt=attempt))
-            await self._log(Leave.DISCARDED, replace(move, group=group, attempt=attempt))
+            await self._complete(group, ReceiveVolume(self._volume, Receive.DISCARD, moves=count, attempt=attempt))
+            await self._log_step(Leave.DISCARDED, replace(move, group=group, attempt=attempt))
 
         for outcome in await asyncio.gather(*[discard(*one) for one in move.aborted], return_exceptions=True):
             if outcome is not None:
@@ -255,15 +255,15 @@ class Departure:
         self._why_abort = ""
         owner = moves.owner_id(self._txn, self._volume, self._source.cluster_id())
         try:
-            await self._finish(move.group, replace(self._step(Receive.ACTIVATE, move), batch=move.batches, owner=owner))
+            await self._complete(move.group, replace(self._step(Receive.ACTIVATE, move), batch=move.batches, owner=owner))
         except FsError as error:
             if error.errno != errno.ESTALE:
                 raise
             _log.warning("the target of a move has lost keys; copying them again", volume=self._volume, why=error.detail)
             await self._copy(move)
         else:
-            await self._log(Leave.ACTIVATED, move)
-            _log.info("a volume has moved", volume=self._record.name, group=move.group, keys=self.sent)
+            await self._log_step(Leave.ACTIVATED, move)
+            _log.info("a volume has moved", volume=self._volume_record.name, group=move.group, keys=self.sent)
 
     async def _clean_up(self, move: Move) -> None:
         """The name goes last. Until then it refers clients to the target, which the catalog may not do yet."""
@@ -273,14 +273,14 @@ class Departure:
             self._left_ns = left_ns
         if (mirrored_ns := self._source.mirrored_ns()) is not None and mirrored_ns < self._left_ns:
             raise FsError(errno.EAGAIN, "a mirror of the source still shows the volume; see `keelfs mirror list`")
-        await self._finish(move.group, self._step(Receive.RELEASE, move))
+        await self._complete(move.group, self._step(Receive.RELEASE, move))
         self._released_ns = self._released_ns or self._source.steady_ns()
-        listed = catalog.place(self._txn, self._record.name)
+        listed = catalog.place(self._txn, self._volume_record.name)
         # In a newer catalog, this group's place is that of a new volume with the same name.
         is_old = self._source.catalog_ns() <= self._released_ns
         if is_old and listed is not None and listed.group == catalog.own_group(self._txn):
             raise FsError(errno.EAGAIN, "the catalog does not have the volume's new place yet")
-        await self._log(Leave.FINISH, move)
+        await self._log_step(Leave.FINISH, move)
         self._left_ns = self._released_ns = 0
 
     async def _remove_keys(self, move: Move) -> None:
@@ -290,9 +290,9 @@ class Departure:
         async for key, weight in paced(move_keys.leftovers(self._txn, self._volume)):
             found += [key] if key else []
             if (work := work + weight) >= _REMOVED_MAX:
-                await self._log(Leave.REMOVE, move, removed=found)
+                await self._log_step(Leave.REMOVE, move, removed=found)
                 found, work = [], 0
-        await self._log(Leave.REMOVE, move, removed=found)
+        await self._log_step(Leave.REMOVE, move, removed=found)
 
 
 class _Batches:

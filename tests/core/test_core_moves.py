@@ -14,7 +14,7 @@ from moving_groups import Cluster, Crash, Group, crash, lose_answer
 
 from keelfs.core import codec, invariants, keys, machine, reads, volumes
 from keelfs.core import entry as e
-from keelfs.core.cluster import catalog, moves, succession
+from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.model import Limits
@@ -239,6 +239,43 @@ async def test_a_volume_that_is_arriving_is_inert() -> None:
     assert target.serve(replace(batch, step=Receive.ACTIVATE, batch=batch.batch - 1)).errno == errno.ESTALE
     assert not target.serve(e.SkipNumbers(1 << 40, is_fork=True)).errno
     assert target.keys_of(cluster.volume) == before
+
+
+async def test_a_volume_is_destroyed_beside_an_arriving_orphan_without_its_inode() -> None:
+    cluster = Cluster(6, steps=0)
+    world, target = cluster.load.world, cluster.groups[2]
+    ino = world.inode_of(e.TmpFile(world.root, 0o644, 0, ROOT)).ino
+    assert not target.serve(replace(await arriving(cluster), deleted=(keys.inode(ino),))).errno
+    assert target.txn.get(keys.orphan(ino)) is not None
+    while (result := target.serve(e.DestroyVolume(cluster.others[1].world.volume, 100))).count:
+        pass
+    assert (result.errno, target.has("other2")) == (0, False)
+
+
+@pytest.mark.parametrize(
+    ("op", "why"),
+    [
+        (e.SkipNumbers(1 << 40, is_fork=True), "restored"),
+        (e.EndMirror(), "promoted"),
+        (e.SetPlace("vol", 3, 1, catalog.How.COPY, 1 << 62), "outdated copy"),
+        (e.SetGroup(2, (), "", True), "drained"),
+    ],
+)
+async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_target_is_drained(op: e.Op, why: str) -> None:
+    """Invariant V1: a restored source completed an old move, although the volume had gone elsewhere."""
+    cluster = Cluster(6, steps=0)
+    batch = await arriving(cluster)
+    (source, target), cluster.check = cluster.groups.values(), lambda: None  # type: ignore[method-assign]
+    lost = replace(batch, step=Receive.BEGIN, attempt=batch.attempt + 5)  # of a leader that the source has forgotten
+    while target.serve(lost).count:
+        pass
+    source.now_ns += SECOND
+    if isinstance(op, e.EndMirror):
+        source.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
+    assert not source.serve(op).errno
+    await departure.Departure(cluster.source(source), cluster.volume).run()
+    assert why in cluster.move_in(source).why
+    assert cluster.move_in(target).phase is Phase.GONE
 
 
 @pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])

@@ -14,6 +14,7 @@ import contextlib
 import errno
 import os
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -273,7 +274,8 @@ def _fork_entry(directory: Path) -> bytes:
         if store is not None and mirror.find(store) is not None:
             return b""
         now_ns = 0 if store is None else machine.last_time(store)
-    return log_format.encode_payload(now_ns, [(Item(0, 0, 0, SkipNumbers(distances.of_fork(), is_fork=True)), None)])
+    item = Item(0, 0, 0, SkipNumbers(distances.of_fork(), is_fork=True))
+    return log_format.encode_payload(now_ns, [(item, None)], wall_ns=time.time_ns())
 
 
 def waive(directory: Path, index: int) -> None:

@@ -26,13 +26,14 @@ RESTART: Final = 1 << 26
 FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
 
-def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
+def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
     """A fork also closes all sessions: their mounts may have used more of their leased numbers than this state knows."""
     if not op.is_fork:
         # A Raft group has only a part of the numbers. A restart must skip as many of its own as a single group would.
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
         return Result()
     raise_counters(txn, op.distance)
+    abort_moves(txn, ctx)
     away = moves.incomplete(txn)  # their sessions belong to another group
     own = [key for key, value in txn.scan(keys.SESSION) if codec.root_of_session(value)[0] not in away]
     for number in [keys.number_at(key) for key in own if len(key) == len(keys.session(0))]:
@@ -41,6 +42,13 @@ def skip(txn: WriteTxn, _ctx: Context, op: SkipNumbers) -> Result:
         except CorruptState:  # a damaged state must be restorable, too
             session_closing.forget(txn, number)
     return Result()
+
+
+def abort_moves(txn: WriteTxn, ctx: Context) -> None:
+    """Abort the uncommitted moves, because the other branch may have given their volumes to a third Raft group."""
+    for volume, move in list(moves.all_moves(txn)):
+        if move.phase in moves.UNCOMMITTED:
+            moves.store(txn, volume, move.after_abort("its Raft group was restored, recovered or promoted", ctx.wall_ns))
 
 
 def raise_counters(txn: WriteTxn, distance: int) -> None:

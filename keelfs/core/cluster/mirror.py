@@ -265,6 +265,7 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     if txn.get(keys.mirrored_by(op.cluster)) is not None:
         txn.delete(keys.mirrored_by(op.cluster))
     forks.raise_counters(txn, forks.APART + op.spread)
+    forks.abort_moves(txn, ctx)
     if op.store:  # from the operation, not from the mirror's key, which differs between mirrors
         _move_in(txn, op)
     return Result(first=epoch, count=1)

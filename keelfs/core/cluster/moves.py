@@ -72,6 +72,15 @@ class Move:
     def owner_id(self, cluster: str) -> str:
         return self.owner if self.owner and self.owner_in == cluster else cluster
 
+    def next_attempt(self, wall_ns: int) -> int:
+        """With the time of day, a source that was restored from a backup does not repeat a number."""
+        return max(self.attempt + 1, wall_ns)
+
+    def after_abort(self, why: str, wall_ns: int) -> Move:
+        """The abort takes a ticket of its own, so the target refuses all messages of the attempt that arrive later."""
+        after = replace(self, phase=Phase.HERE, attempt=self.next_attempt(wall_ns), why=why)
+        return replace(after, aborted=(*self.aborted, (self.group, *after.ticket)))
+
     @property
     def is_under_way(self) -> bool:
         return self.phase not in (Phase.HERE, Phase.GONE)
@@ -87,6 +96,8 @@ class Move:
 
 
 NEVER_MOVED: Final = Move()
+#: The source can abort a move in these phases.
+UNCOMMITTED: Final = (Phase.COPYING, Phase.PAUSED)
 _SERVED: Final = frozenset(codec.MARK + bytes([phase]) for phase in Phase if phase < Phase.PAUSED)
 _DELETING: Final = _SERVED - {codec.MARK + bytes([Phase.ARRIVED])}
 

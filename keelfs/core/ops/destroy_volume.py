@@ -15,6 +15,7 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import moves
+from keelfs.core.cluster.catalog import exists as has_groups
 from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import DestroyVolume, Result
 from keelfs.core.errors import FsError
@@ -100,6 +101,8 @@ def _orphans(txn: ReadTxn, volume: Volume, limit: int) -> list[Inode]:
     for key, _ in txn.scan(keys.ORPHAN):
         if len(found) >= limit:
             break
+        if has_groups(txn) and txn.get(keys.inode(keys.number_at(key))) is None:
+            continue  # it belongs to a volume that is arriving from another Raft group
         inode = load_known(txn, keys.number_at(key))
         if inode.volume == volume.id:
             found.append(inode)

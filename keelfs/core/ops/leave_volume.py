@@ -57,8 +57,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LeaveVolume) -> Result:
 def _begin(txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
     if move.phase is not Phase.HERE:
         _require_attempt(op, move)
-    # With the time of day, a source that was restored from a backup does not repeat a number.
-    attempt = max(move.attempt + 1, ctx.wall_ns)
+    attempt = move.next_attempt(ctx.wall_ns)
     if move.phase is Phase.HANDED_OVER:
         return replace(move, attempt=attempt, batches=0)
     _require_sound(txn, op.volume)
@@ -78,7 +77,12 @@ def _require_attempt(op: LeaveVolume, move: Move) -> None:
 
 
 def _pause(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    """The catalog may have changed during the copy."""
     _require_attempt(op, move)
+    if catalog.is_outdated(txn, op.volume):
+        raise FsError(errno.EBUSY, "the source has only an outdated copy; `keelfs volume list` shows the owner")
+    if (target := catalog.group(txn, move.group)) is not None and target.draining:
+        raise FsError(errno.EBUSY, f"Raft group {move.group} has been drained meanwhile; choose another")
     return replace(move, phase=Phase.PAUSED)
 
 
@@ -115,10 +119,8 @@ def _finish(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
     return replace(move, phase=Phase.GONE, batches=0, owner="", owner_in="")
 
 
-def _abort(_txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
-    """It takes a ticket of its own, so the target refuses all messages of the attempt that arrive later."""
-    after = replace(move, phase=Phase.HERE, attempt=move.attempt + 1, why=op.why[:WHY_MAX])
-    return replace(after, aborted=(*move.aborted, (move.group, *after.ticket)))
+def _abort(_txn: WriteTxn, ctx: Context, op: LeaveVolume, move: Move) -> Move:
+    return move.after_abort(op.why[:WHY_MAX], ctx.wall_ns)
 
 
 def _discarded(_txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
@@ -133,7 +135,7 @@ _STEPS: Final[dict[int, tuple[tuple[Phase, ...], Callable[[WriteTxn, Context, Le
     Leave.ACTIVATED: ((Phase.HANDED_OVER,), lambda txn, ctx, op, move: replace(move, phase=Phase.LEAVING)),
     Leave.REMOVE: ((Phase.LEAVING,), _remove),
     Leave.FINISH: ((Phase.LEAVING,), _finish),
-    Leave.ABORT: ((Phase.COPYING, Phase.PAUSED), _abort),
+    Leave.ABORT: (moves.UNCOMMITTED, _abort),
     Leave.DISCARDED: (tuple(Phase), _discarded),
     Leave.OUTDATED: ((Phase.HERE,), _outdated),
 }
