@@ -25,8 +25,8 @@ from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import formats, mirror
-from keelfs.core.entry import AddGrant, CloseSession, Item, LeaveVolume, Result, RevokeGrant, SetLock, SetVolume
+from keelfs.core.cluster import catalog, formats, mirror
+from keelfs.core.entry import AddGrant, CloseSession, Item, LeaveVolume, Result, RevokeGrant, SetLock, SetPlace, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.metaserver.access.caller import Caller
@@ -167,7 +167,8 @@ class SessionStreams:
         opening = {kind: self._on_opened for kind, operation in machine.OPS.items() if operation.opens}
         granting = dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed)
         unlocking = dict.fromkeys((SetLock, CloseSession), self._on_unlocked)
-        return {**opening, **granting, **unlocking, SetVolume: self._on_moved, LeaveVolume: self._on_leaving}
+        moving: Handlers = {SetVolume: self._on_moved, LeaveVolume: self._on_leaving, SetPlace: self._on_placed}
+        return {**opening, **granting, **unlocking, **moving}
 
     def _on_opened(self, item: Item, result: Result) -> None:
         """Record a created file as open in its session."""
@@ -194,10 +195,20 @@ class SessionStreams:
         """End the streams of a volume that a move has frozen."""
         assert isinstance(item.op, LeaveVolume)
         if result.first:
-            self._freezes += 1
-            self._frozen_at[item.op.volume] = self._freezes
-            for stream in [one for one in self._streams if one.volume == item.op.volume]:
-                stream.end(FROZEN)
+            self._freeze(item.op.volume)
+
+    def _on_placed(self, item: Item, _: Result) -> None:
+        """End the streams of a copy that turns out to be outdated. Their next attach gets a referral."""
+        assert isinstance(item.op, SetPlace)
+        with contextlib.suppress(FsError, CorruptState):
+            if catalog.is_outdated(self._txn, volume := reads.volume_by_name(self._txn, item.op.name).id):
+                self._freeze(volume)
+
+    def _freeze(self, volume: int) -> None:
+        self._freezes += 1
+        self._frozen_at[volume] = self._freezes
+        for stream in [one for one in self._streams if one.volume == volume]:
+            stream.end(FROZEN)
 
     def _on_grant_changed(self, item: Item, _: Result) -> None:
         """Apply a new or revoked grant before the administrator gets the answer."""

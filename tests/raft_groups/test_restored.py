@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import time
 from pathlib import Path
@@ -13,9 +14,10 @@ from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import catalog
+from keelfs.core.errors import FsError
 from tests.raft_groups.in_process import Groups, groups
 from tests.raft_groups.test_catalog import mkdir
-from tests.waiting import until
+from tests.waiting import DEADLINE_S, until
 
 
 async def save(cluster: Groups, group: int) -> None:
@@ -85,3 +87,36 @@ async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path,
         assert (await cluster.admin(lambda client: client.inode_info("a", path=b"after"))).attr
         assert (store.get(keys.inode(after)) is not None, list(reads.doomed(store))) == (True, [])
         assert invariants.check(store) == []
+
+
+async def test_a_mount_outlasts_a_first_group_that_does_not_know_its_volume_yet(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await save(cluster, 1)
+        await cluster.create("a", 2)
+        async with cluster.mounted("a") as meta:
+            session = meta.session_id
+            await cluster.stop(2)
+            await restore(cluster, 1)
+            await until(lambda: cluster.sites[1].server.ports.refused["no-volume"] >= 2, "two searches")
+            await cluster.start(2)
+            await mkdir(meta, b"d")
+            assert meta.session_id == session
+
+            await cluster.admin(lambda client: client.destroy_volume("a", force=True), at=2)
+            with pytest.raises(FsError):
+                await asyncio.wait_for(mkdir(meta, b"e"), DEADLINE_S)
+            await until(lambda: "no-volume" in str(meta.sender.error), "the mount to give up")
+
+
+async def test_a_mount_leaves_a_copy_that_turns_out_to_be_outdated(tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        await cluster.create("a", 1)
+        await save(cluster, 1)
+        await move(cluster, 2)
+        await cluster.stop(2)
+        await restore(cluster, 1)
+        async with cluster.mounted("a") as meta:
+            await cluster.start(2)
+            await until(lambda: str(meta.dialer.current) == cluster.listen(2), "the mount at the volume's group")
+            ino = await mkdir(meta, b"d")
+            assert cluster.sites[2].server.store.get(keys.inode(ino)) is not None

@@ -11,6 +11,8 @@
   already: the TLS handshakes of thousands who give up would take the CPU time that their attaches are waiting for.
 - A verdict of the service (there is no such volume) ends the search, because it is the same on every node. An error of one
   connection (a wrong certificate, another protocol) does not.
+- Another Raft group may have been restored from before the volume was created. So it cannot declare the volume gone, unless the
+  group in use has referred the client away.
 - An attempt that was cancelled, cut or refused by a proxy may still reach the leader, at any later time. So searches have
   numbers. A leader refuses the rest of a search once it has a frame from one of its streams, or a later search has attached.
 """
@@ -114,6 +116,8 @@ class Dialer:
         self._current_search = 0  # that has found the node in use
         self._current: Address | None = None
         self._lost: Address | None = None  # the node in use, if it has failed
+        self._has_groups = False  # a node has sent a referral
+        self._is_referred_away = False  # by the Raft group in use
         self._ttl_s = 0.0
         self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
@@ -220,6 +224,7 @@ class Dialer:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
         self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
+        self._is_referred_away = False
         self._endpoints.prefer(found.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
@@ -302,8 +307,9 @@ class Dialer:
             address = attempts[task]
             try:
                 found = task.result()
-            except StreamEnded as ended:
+            except StreamEnded as error:
                 del attempts[task]
+                ended = self._judge(address, error)
                 failures.append((address, ended))
                 if ended.referral:
                     turn.referred(address, self.placement.guessed([node.told_by(address) for node in ended.referral]))
@@ -315,6 +321,16 @@ class Dialer:
                 del attempts[task]
                 return found
         return None
+
+    def _judge(self, address: Address, ended: StreamEnded) -> StreamEnded:
+        """Note a referral. "No such volume" is no verdict if it comes from a Raft group that cannot know."""
+        is_own_group = self._current is None or address in (self._current, *self.placement.nodes)
+        if ended.referral:
+            self._has_groups = True
+            self._is_referred_away |= is_own_group
+        if ended.end is StreamEnd.NO_VOLUME and self._has_groups and not (is_own_group or self._is_referred_away):
+            return StreamEnded(ended.end, f"{ended}, but its own Raft group does not answer; start that, or unmount")
+        return ended
 
     async def _abandon(self, attempts: dict[asyncio.Task[Found], Address]) -> None:
         """Cancel the remaining attempts. If the service has begun a session for one of them, that session simply expires."""
