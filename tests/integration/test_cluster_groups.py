@@ -144,6 +144,29 @@ def test_one_group_is_recovered_on_its_last_node(home: Path) -> None:
         assert volumes(cluster, 2) == ["test"]
 
 
+def test_the_advice_after_a_recovery_spares_groups_that_are_only_on_other_nodes(home: Path) -> None:
+    """The command told the operator to empty the directories, which had the only copy of group 3."""
+    with Cluster(home, 3, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("cluster", "group", "add", cluster.address, "--nodes", "n3")
+        create(cluster, "far", 3)
+        cluster.keelfs("cluster", "verify", cluster.address)
+        cluster.stop()
+        recover = ("cluster", "recover", "--data", cluster.data("n1"))
+        assert "`groups-started` if it has them; delete groups/2" in keelfs(*recover, check=False).stderr
+        said = keelfs(*recover, "--group", 1, "--yes-i-accept-data-loss").stderr
+        assert "keep `groups` and `groups-started` if it has them. Then add" in said
+
+        cluster.nodes["n1"].start()
+        for name in ("n2", "n3"):
+            for path in cluster.data(name).iterdir():
+                if not path.name.startswith("groups"):
+                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+            add_node(cluster, name)
+        until(lambda: voters(cluster) == [ALL, ALL, ["n3"]], "all voters")
+        assert (volumes(cluster, 2), volumes(cluster, 3)) == (["test"], ["far"])
+
+
 def test_a_drained_group_is_empty_and_add_revives_it(home: Path) -> None:
     with Cluster(home, groups=3) as cluster:
         cluster.start("--group", 2)

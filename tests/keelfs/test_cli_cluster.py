@@ -189,6 +189,7 @@ def test_the_loss_of_a_majority(well: LocalCluster) -> None:
     assert done.returncode == 2
     assert "last index" in done.stdout
     assert "nothing was changed" in done.stderr
+    assert "keep `groups`" in done.stderr  # the survivor may not know of a Raft group on other nodes
     well.ok("cluster", "recover", "--data", survivor, "--yes-i-accept-data-loss")
     for name in ("n1", "n3"):
         shutil.rmtree(well.data(name))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Set
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -51,6 +52,12 @@ def chosen(data: Path, group: int | None) -> dict[int, Path]:
     if group != FIRST and group not in further(data):
         raise ClientError(f"{data} has no data of Raft group {group}; use one of its nodes", exit_code=ExitCode.USAGE)
     return {group: path(data, group)}
+
+
+def removal_advice(lost: Set[int]) -> str:
+    """What to delete on a node that must join these groups anew. It may have the only copy of any other group."""
+    steps = [f"empty the data directory, but keep `{GROUPS}` and `{STARTED}` if it has them"] * (FIRST in lost)
+    return "; ".join([*steps, *[f"delete {GROUPS}/{one}" for one in sorted(lost - {FIRST})]])
 
 
 def lock(directory: Path) -> Path:

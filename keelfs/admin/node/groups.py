@@ -126,7 +126,8 @@ def _waits(client: AdminClient, group: int | None, node: str, *, is_mirror: bool
     try:
         first, clients = led(client), client.each_group()
         for one in client.groups(at_leader=True)[1:]:
-            if group in (None, number := one.number):
+            is_elsewhere = node and one.nodes and node not in one.nodes and not is_mirror
+            if group in (None, number := one.number) and not is_elsewhere:
                 if number not in clients or not (one.answers or is_mirror):
                     return f"Raft group {number} does not answer"
                 if lack := _lack(() if is_mirror else one.nodes, first, led(clients[number]), node):

@@ -44,7 +44,7 @@ def remove(
     admin_at: AdminOption = "",
 ) -> None:
     """Remove a node from the cluster."""
-    from keelfs.admin.node import groups, joining
+    from keelfs.admin.node import group_directory, groups, joining
 
     with asked(server, admin_at) as client:
         before, further = client.members(), groups.with_member(client, name)
@@ -58,7 +58,8 @@ def remove(
         if joining.find(before, name) is not None:  # first, or the node would join the other Raft groups again
             client.remove_member(name, force=force)
         groups.remove_node(further, name, force=force)
-    say(f"node {name} is removed from the cluster; stop its server, and empty its directory before you add it again")
+    removal = group_directory.removal_advice({1}) if force and further else "empty its directory"
+    say(f"node {name} is removed from the cluster; stop its server. Before you add it again, {removal}")
 
 
 def transfer(

@@ -79,6 +79,7 @@ def recover(
 
     places = group_directory.chosen(data, group)
     survivors = {number: node_directory.survivor_of(place) for number, place in places.items()}  # before any is changed
+    removal = group_directory.removal_advice(places.keys())
     if not accept:
         for number, found in sorted(survivors.items()):
             emit_fields(
@@ -95,7 +96,7 @@ def recover(
         raise ClientError(
             "nothing was changed. Choose the surviving node with the highest last term; if several have it, the one with the "
             "highest last index. Repeat the command there with --yes-i-accept-data-loss. Changes that only other nodes have "
-            "are then lost, even acknowledged ones. Empty the directories of the other nodes before they run again",
+            f"are then lost, even acknowledged ones. On each other node, before it runs again, {removal}",
             exit_code=ExitCode.USAGE,
         )
     for place in places.values():
@@ -105,7 +106,5 @@ def recover(
             f"index {was.last_index} of term {was.last_term}. Start it with: {command('server', '--data', data)}"
         )
     if others := ", ".join(member.name for member in was.membership.members if member.name != was.name):
-        if group in (None, 1):
-            say(f"empty the directories of {others} before you add them again with 'keelfs cluster add'")
-        else:
-            say(f"on {others}, stop the server and delete {group_directory.GROUPS}/{group}; these nodes then join again")
+        then = "add these nodes again with 'keelfs cluster add'" if 1 in places else "start them, and they join again"
+        say(f"on {others}, stop the server and {removal}. Then {then}")
