@@ -33,7 +33,7 @@ from keelfs.base.background import spawn
 from keelfs.client.volume_url import Address
 from keelfs.dashboard.logins import sign_login
 from keelfs.dashboard.pages import PAGES
-from keelfs.metaserver.groups.addresses import PORTS
+from keelfs.protos.referral import PORTS
 
 GOAL_S: Final = 1.0
 _THREADS: Final = 32

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.protos import referral
+from keelfs.protos.referral import PORTS
 
 if TYPE_CHECKING:
     from keelfs.metaserver.resources import ServerResources
-
-PORTS: Final = referral.PORTS
 
 
 class GroupAddresses(NamedTuple):
@@ -29,8 +27,8 @@ def shifted(address: str, from_group: int, to_group: int) -> str:
 
 
 def of_group(resources: ServerResources, number: int) -> GroupAddresses:
-    """The addresses of a group on this group's nodes. If the two share no node, the result is that for the first group, which
-    is on all nodes."""
+    """The addresses of a group on the nodes that it shares with this one. If there are none, a further group returns the first
+    group's addresses, so check `group` in the result."""
     own, members = resources.config.group, resources.members()
     record = catalog.group(resources.store, number)
     shared = [one for one in members if number == FIRST or record is None or not record.nodes or one.name in record.nodes]

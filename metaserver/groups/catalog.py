@@ -11,7 +11,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
-from keelfs.core import reads
+from keelfs.core import keys, reads
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST, How
 from keelfs.core.entry import SetPlace
@@ -29,8 +29,10 @@ _log = get_logger(__name__)
 
 #: The first group holds a poll for so long if nothing changes.
 POLL_S: Final = 2.0
-#: Between two surveys of the load and the places. A reserved name stays reserved for at least so long.
+#: The wait between two surveys. A survey releases a reserved name that the survey before also found unused.
 SURVEY_S: Final = 10.0
+#: The catalog consists of the keys with these prefixes.
+PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS)
 
 
 class Catalog(abc.ABC):

@@ -23,8 +23,7 @@ from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import require_success
-from keelfs.metaserver.groups.catalog import POLL_S, Catalog
-from keelfs.metaserver.groups.original import PREFIXES
+from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -39,18 +38,18 @@ _BATCH: Final = 500
 
 
 class Copy(Catalog):
-    """`is_shown` returns when the proxies have applied all that this leader has."""
+    """`wait_for_proxies` returns when the proxies have applied all that this leader has."""
 
     def __init__(
         self,
         resources: ServerResources,
         writes: Writes,
         cpu_share: Callable[[], float],
-        is_shown: Callable[[], Awaitable[None]],
+        wait_for_proxies: Callable[[], Awaitable[None]],
     ) -> None:
         super().__init__(resources, writes, cpu_share)
-        self._is_shown = is_shown
-        self._is_renewed = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
+        self._wait_for_proxies = wait_for_proxies
+        self._survey_now = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
         self._failing_since_s: float | None = None
         self._current_ns = 0
 
@@ -63,7 +62,7 @@ class Copy(Catalog):
         return 0.0 if self._failing_since_s is None else self._resources.clock() - self._failing_since_s
 
     async def run(self) -> None:
-        tasks = [asyncio.create_task(self._follow()), asyncio.create_task(self._survey(self._is_renewed))]
+        tasks = [asyncio.create_task(self._follow()), asyncio.create_task(self._survey(self._survey_now))]
         try:
             await asyncio.gather(*tasks)
         finally:
@@ -80,7 +79,7 @@ class Copy(Catalog):
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:
-            # The first group may still have the place, so a survey must find it again. EEXIST says that it has not.
+            # Restore the place here, so that a survey repeats the release. After EEXIST, the first group no longer has it.
             if op.how == How.RELEASE and error.errno != errno.EEXIST:
                 await self._writes.call(replace(op, how=How.CLAIM))
             if error.reason == "refused":
@@ -111,19 +110,19 @@ class Copy(Catalog):
         txn = self._txn
         self.calls.learn(reply.groups)
         if formats.of_state(txn) < formats.GROUPS:
-            await self._log([ops.RaiseFormat(formats.GROUPS)])
+            await self._log_ops([ops.RaiseFormat(formats.GROUPS)])
         wanted = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         wanted.update(zip(reply.keys, reply.values, strict=False))
         changes = [op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value)]
-        await self._log(changes)
+        await self._log_ops(changes)
         if not catalog.exists(txn):
-            await self._log([ops.JoinCatalog(self._resources.config.group, tuple(reply.counters))])
+            await self._log_ops([ops.JoinCatalog(self._resources.config.group, tuple(reply.counters))])
         if reply.whole or any(type(op) is not ops.SetPlace for op in changes):
-            await self._is_shown()
+            await self._wait_for_proxies()
         if reply.whole:
-            self._is_renewed.set()
+            self._survey_now.set()
 
-    async def _log(self, changes: list[ops.Op]) -> None:
+    async def _log_ops(self, changes: list[ops.Op]) -> None:
         """Try all, so that no failure holds back a revocation. Raises the first one."""
         results: list[ops.Result | BaseException] = []
         for at in range(0, len(changes), _BATCH):
@@ -137,7 +136,8 @@ class Copy(Catalog):
 def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
     """The operations that give a key of the catalog this value; empty: none. Groups are never removed.
 
-    A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. Other copies stay.
+    A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. A damaged place or
+    group keeps its old value.
     """
     name = key[1:].decode("latin-1")
     new: tuple[grants.Grant, ...] = ()

@@ -23,7 +23,7 @@ from keelfs.core.cluster.catalog import FIRST, Group
 from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.groups import addresses
-from keelfs.metaserver.groups.catalog import POLL_S, Catalog
+from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -35,11 +35,9 @@ CONFIRM_S: Final = 8.0
 SILENT_S: Final = 3 * POLL_S
 #: What one group can hold (docs/operations/sizing.md).
 INODES_MAX: Final = 500_000_000
-#: Loads that differ by less than this part of the maximum count as equal, and the number of volumes decides.
+#: `burden` rounds a load down to a multiple of this. Among equal loads, the number of volumes decides.
 _LOAD_STEP: Final = 0.25
 _CHANGES_KEPT: Final = 4096
-#: Their keys are the catalog.
-PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS)
 
 
 class _Poll(NamedTuple):
@@ -52,7 +50,7 @@ class Original(Catalog):
     def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
         super().__init__(resources, writes, cpu_share)
         self._leadership = secrets.randbits(63) + 1
-        self._changes = 0
+        self._change_count = 0
         self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first
         self._polls: dict[int, _Poll] = {}  # the last one of each group
         self._news = asyncio.Event()  # of a change or a poll; never stays set
@@ -89,7 +87,7 @@ class Original(Catalog):
                 self._changed.appendleft(keys.raft_group(number))
             case ops.SetPlace(name=name):
                 self._changed.appendleft(keys.place(name))
-        self._changes += 1
+        self._change_count += 1
         self._tell()
 
     def _tell(self) -> None:
@@ -104,7 +102,8 @@ class Original(Catalog):
 
     async def unconfirmed(self, groups: Collection[int] = ()) -> list[int]:
         """Wait until these groups, or all, have logged the changes so far. Returns those that have not within CONFIRM_S."""
-        changes, others = self._changes, [one for one in groups or self._numbers() if one != FIRST]
+        changes = self._change_count
+        others = [one for one in groups or [group.number for group in catalog.groups(self._txn)] if one != FIRST]
 
         def missing() -> list[int]:
             return [one for one in others if one not in self._polls or self._polls[one].confirmed < changes]
@@ -112,29 +111,26 @@ class Original(Catalog):
         await self._until(lambda: not missing(), CONFIRM_S)
         return missing()
 
-    def _numbers(self) -> list[int]:
-        return [one.number for one in catalog.groups(self._txn)]
-
     # --- polls ---
 
     async def answer(self, poll: admin_pb2.ReadCatalogRequest) -> admin_pb2.ReadCatalogReply:
         """Wait up to POLL_S for changes that the group lacks, and return them. ENOENT for a group that is not listed."""
         if poll.group == FIRST or catalog.group(self._txn, poll.group) is None:
             raise FsError(errno.ENOENT, f"the catalog has no Raft group {poll.group}; add it with `keelfs cluster group add`")
-        seen = poll.changes if poll.leadership == self._leadership and poll.changes <= self._changes else -1
+        seen = poll.changes if poll.leadership == self._leadership and poll.changes <= self._change_count else -1
         self._polls[poll.group] = _Poll(self._resources.clock(), seen, poll.load)
         self._tell()
-        await self._until(lambda: self._changes > seen, POLL_S)
-        txn, is_whole = self._txn, seen < self._changes - len(self._changed)
+        await self._until(lambda: self._change_count > seen, POLL_S)
+        txn, is_whole = self._txn, seen < self._change_count - len(self._changed)
         if is_whole:
             found = dict(chain.from_iterable(map(txn.scan, PREFIXES)))
         else:
-            found = {key: txn.get(key) or b"" for key in islice(self._changed, self._changes - seen)}
+            found = {key: txn.get(key) or b"" for key in islice(self._changed, self._change_count - seen)}
         first = (catalog.group(txn, FIRST) or Group(FIRST))._replace(nodes=tuple([m.name for m in self._resources.members()]))
         found[keys.raft_group(FIRST)] = catalog.encode_group(first)  # so that all groups accept calls from all nodes
         return admin_pb2.ReadCatalogReply(
             leadership=self._leadership,
-            changes=self._changes,
+            changes=self._change_count,
             whole=is_whole,
             keys=found,
             values=found.values(),
@@ -154,13 +150,13 @@ class Original(Catalog):
     # --- new volumes ---
 
     async def reserve(self, name: str, wanted: int) -> int:
-        """The group that is to create a volume: `wanted`, or with 0 the least loaded one. It knows that when this returns. A
-        name that has a group already keeps it. Raises FsError, ReplicationError."""
+        """The group that is to create a volume: `wanted`, or with 0 the least loaded one. That group has logged the
+        reservation when this returns. A name that has a group already keeps it. Raises FsError, ReplicationError."""
         txn = self._txn
         if catalog.home(txn, name) == FIRST and catalog.local_place(txn, name) is None:
             await self.settle(name)  # a destroyed volume may have left its place
             if (chosen := await self._choose(wanted)) != FIRST:
-                await self._request(ops.SetPlace(name, chosen, 0, catalog.How.RESERVE))
+                require_success(await self._writes.call(ops.SetPlace(name, chosen, 0, catalog.How.RESERVE)))
         home = catalog.home(txn, name)
         if wanted not in (0, home):
             raise FsError(errno.EEXIST, f"the name {name!r} is in use in Raft group {home}; choose another name")

@@ -67,11 +67,11 @@ class LeaderState(ServingState):
         self.catalog: Final[Catalog] = (
             Original(resources, self.writes, self.activity.cpu_share)
             if config.group == FIRST
-            else Copy(resources, self.writes, self.activity.cpu_share, self._is_shown)
+            else Copy(resources, self.writes, self.activity.cpu_share, self._wait_for_proxies)
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
 
-    async def _is_shown(self) -> None:
+    async def _wait_for_proxies(self) -> None:
         if self.downlinks is not None:
             await self.downlinks.applied()
 

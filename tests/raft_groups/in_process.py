@@ -16,8 +16,8 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.cluster import catalog
-from keelfs.metaserver.groups.addresses import PORTS
 from keelfs.protos import admin_pb2
+from keelfs.protos.referral import PORTS
 from keelfs.tls.certificates import make_missing
 from tests.access.granted import Site, secured
 from tests.waiting import until

@@ -23,7 +23,8 @@ from keelfs.base.exit_codes import ServerExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.metaserver.groups.addresses import PORTS, shifted
+from keelfs.metaserver.groups.addresses import shifted
+from keelfs.protos.referral import PORTS
 
 if TYPE_CHECKING:
     import subprocess

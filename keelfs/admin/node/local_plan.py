@@ -38,7 +38,7 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
 from keelfs.core.numbers import GROUPS_MAX
-from keelfs.metaserver.groups.addresses import PORTS
+from keelfs.protos.referral import PORTS
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
 from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing

@@ -37,8 +37,8 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.volume_url import Address
 from keelfs.config import own_certificates
 from keelfs.core.numbers import GROUPS_MAX
-from keelfs.metaserver.groups.addresses import PORTS
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos.referral import PORTS
 
 LEADER_S: Final = 30.0
 JOIN_S: Final = 60.0
