@@ -369,7 +369,6 @@ def _file_system(
     chosen = Options(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
-        negative_ttl_s=entry_ttl_s,
         prefetch=config.prefetch,
         strong=strong,
         atime=NOATIME if options.read_only else options.atime,

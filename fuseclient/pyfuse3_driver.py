@@ -8,6 +8,7 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - The file handle in getattr, INTERRUPT, takeover and passthrough.
 - The caller of a request on an open file, and of getattr: `keelfs client profile` and `keelfs client log` show no process or
   user for them.
+- Expiry of names: they are cached for at most 1 s, and another mount's lease waits that long.
 - CREATE and REPLACE of setxattr: pyfuse3 emulates them with a getxattr first, so two calls may race.
 
 A request costs about four times the CPU.
@@ -24,8 +25,7 @@ import inspect
 import os
 import stat
 from collections import Counter
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Sequence
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -35,13 +35,15 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
-from keelfs.client.cache.staleness import Overtakes
 from keelfs.client.files.permission import keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
 from keelfs.core.inode.acl import ACCESS
+from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.dentries import warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint
 from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.protos.attr_layout import JUNCTION
 from keelfs.protos.lease_times import CACHED_S
@@ -55,7 +57,6 @@ except ImportError as missing:
 log = get_logger(__name__)
 
 _NS: Final = 1_000_000_000
-_DROPPING_MAX: Final = 1000
 _FIELDS: Final = (
     ("update_mode", o.FATTR_MODE),
     ("update_uid", o.FATTR_UID),
@@ -70,6 +71,7 @@ _FIELDS: Final = (
 class Handle(NamedTuple):
     ino: int
     fh: int
+    is_direct: bool = False
 
 
 class Adapter(pyfuse3.Operations):
@@ -89,9 +91,13 @@ class Adapter(pyfuse3.Operations):
         self._ready = ready
         self._handles: dict[int, Handle] = {}
         self._next_handle = 1
-        self.notifications = Notifications(self)
+        self.notifications = KernelNotifier(_LibraryChannel(), self.nodes, None)
+        self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
+        if operations.entry_ttl_s > CACHED_S:
+            warn_of_limited_lifetime("with pyfuse3")
 
     def init(self) -> None:
+        self.notifications.start(expires_names=False)
         self._ready.set()
 
     # --- translation
@@ -128,6 +134,11 @@ class Adapter(pyfuse3.Operations):
             raise pyfuse3.FUSEError(code)
         return value
 
+    async def _dropped(self, ino: int) -> None:
+        """Wait until the kernel has dropped the old pages of an inode (fuseclient/kernel/notify.py)."""
+        if (dropped := self.notifications.dropped(ino)) is not None:
+            await asyncio.wait([dropped])
+
     def _ino(self, inode: int) -> int:
         return self._operations.root if inode == pyfuse3.ROOT_INODE else inode
 
@@ -145,7 +156,7 @@ class Adapter(pyfuse3.Operations):
         made.st_mtime_ns = f.mtime_s * _NS + f.mtime_nsec
         made.st_ctime_ns = f.ctime_s * _NS + f.ctime_nsec
         made.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
-        made.entry_timeout = self._operations.entry_ttl_s
+        made.entry_timeout = self._entry_ttl_s
         made.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
         if not self.notifications.may_cache:
             made.entry_timeout = made.attr_timeout = 0
@@ -155,10 +166,10 @@ class Adapter(pyfuse3.Operations):
         self.nodes.add(attr.ino)
         return self._attributes(attr)
 
-    def _open(self, ino: int, fh: int) -> int:
+    def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
         number = self._next_handle
         self._next_handle += 1
-        self._handles[number] = Handle(ino, fh)
+        self._handles[number] = Handle(ino, fh, is_direct)
         return number
 
     def _handle(self, number: int) -> Handle:
@@ -171,24 +182,20 @@ class Adapter(pyfuse3.Operations):
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> Any:
         attr = await self._ask("lookup", self._ino(parent_inode), name, _caller(ctx))
-        if attr is not None:
-            await self.notifications.dropped(attr.ino)
-            return self._entry(attr)
-        if not (self._operations.negative_ttl_s and self.notifications.may_cache):
+        if attr is None:
             raise pyfuse3.FUSEError(errno.ENOENT)
-        absent = pyfuse3.EntryAttributes()
-        absent.st_ino = 0
-        absent.entry_timeout = self._operations.negative_ttl_s
-        return absent
+        await self._dropped(attr.ino)
+        return self._entry(attr)
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         gone = self.nodes.forget(inode_list)
         if gone:
+            self.notifications.ends.forget(gone)
             self._operations.forget(gone)
 
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
         attr, file = await self._ask("create", self._ino(parent_inode), name, mode, 0, flags, _caller(ctx))
-        await self.notifications.dropped(attr.ino)
+        await self._dropped(attr.ino)
         return self._file(attr.ino, file), self._entry(attr)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
@@ -202,7 +209,7 @@ class Adapter(pyfuse3.Operations):
 
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
         attr = await self._ask("link", self._ino(inode), self._ino(new_parent_inode), new_name, _caller(ctx))
-        await self.notifications.dropped(attr.ino)
+        await self._dropped(attr.ino)
         return self._entry(attr)
 
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
@@ -224,7 +231,7 @@ class Adapter(pyfuse3.Operations):
 
     async def getattr(self, inode: int, ctx: Any) -> Any:
         attr = await self._ask("getattr", self._ino(inode), None)
-        await self.notifications.dropped(attr.ino)
+        await self._dropped(attr.ino)
         return self._attributes(attr)
 
     async def setattr(self, inode: int, attr: Any, fields: Any, fh: int | None, ctx: Any) -> Any:
@@ -241,7 +248,7 @@ class Adapter(pyfuse3.Operations):
         handle = None if fh is None else self._handle(fh).fh
         made = await self._ask("setattr", self._ino(inode), changes, handle, _caller(ctx))
         if not fields.update_size:  # see fuseclient/kernel/routes.py for the reason
-            await self.notifications.dropped(made.ino)
+            await self._dropped(made.ino)
         return self._attributes(made)
 
     async def access(self, inode: int, mode: int, ctx: Any) -> bool:
@@ -281,17 +288,21 @@ class Adapter(pyfuse3.Operations):
     # --- files
 
     def _file(self, ino: int, file: Any) -> Any:
-        return pyfuse3.FileInfo(fh=self._open(ino, file.fh), keep_cache=file.keep_cache, direct_io=file.direct_io)
+        number = self._open(ino, file.fh, is_direct=file.direct_io)
+        return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
 
     async def open(self, inode: int, flags: int, ctx: Any) -> Any:
         ino = self._ino(inode)
         file = await self._ask("open", ino, flags, _caller(ctx))
-        await self.notifications.dropped(ino)
+        await self._dropped(ino)
         return self._file(ino, file)
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
         handle = self._handle(fh)
         data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
+        ends = self.notifications.ends
+        if handle.ino in ends.old_sizes and not handle.is_direct and not ends.may_answer(handle.ino, off, size, len(data), 0):
+            raise pyfuse3.FUSEError(errno.EINTR)
         self._totals.read_bytes += len(data)
         return data
 
@@ -365,78 +376,21 @@ def _call(lane: Lane, began_s: float, arguments: Sequence[Any]) -> Call:
     return lane, began_s, ino, request, uid, pid
 
 
-class Notifications:
-    """KernelCache through libfuse. Threads send the notifications, because the kernel may block one until a request is
-    answered. fuseclient/kernel/notify.py explains why there are two threads, and the purpose of `overtake` and `dropped`."""
+class _LibraryChannel:
+    """Passes notifications to libfuse. pyfuse3 has no ranges, and can only drop a name, not expire it."""
 
-    def __init__(self, adapter: Adapter) -> None:
-        self._adapter = adapter
-        self.may_cache = True
-        self._pages = ThreadPoolExecutor(1, thread_name_prefix="fuse-pages")
-        self._names = ThreadPoolExecutor(1, thread_name_prefix="fuse-names")
-        self._dropping: dict[int, Future[None]] = {}  # inode -> the latest order to drop its pages
-        self._invalidated: Overtakes[int] = Overtakes()
-
-    def watch(self, ino: int) -> Callable[[], bool]:
-        tick = self._invalidated.tick
-        return lambda: self._invalidated.hit(ino, tick)
-
-    def invalidate_inode(self, ino: int, *, data: bool) -> None:
-        self._invalidated.mark(ino)
-        if ino in self._adapter.nodes:
-            nodeid = self._adapter.nodeid(ino)
-            # Attributes need no lock, and must be invalidated before any further answer (fuseclient/kernel/notify.py).
-            self._send(pyfuse3.invalidate_inode, nodeid, True)
-            if data:
-                self._dropping[ino] = self._pages.submit(self._send, pyfuse3.invalidate_inode, nodeid, False)
-                if len(self._dropping) > _DROPPING_MAX:
-                    self._dropping = {ino: sent for ino, sent in self._dropping.items() if not sent.done()}
-
-    def invalidate_entry(self, parent: int, name: bytes) -> None:
-        if parent in self._adapter.nodes:
-            self._names.submit(self._send, pyfuse3.invalidate_entry, self._adapter.nodeid(parent), name)
-
-    def allow_caching(self, allowed: bool) -> None:
-        self.may_cache = allowed
-
-    def look_up_again(self) -> bool:
-        """libfuse has no call for it: names and attributes expire."""
-        return False
-
-    def overtake(self, ino: int) -> None:
-        sent = self._dropping.get(ino)
-        if sent is not None and not sent.done():
-            self._send(pyfuse3.invalidate_inode, self._adapter.nodeid(ino), True)
-
-    async def dropped(self, ino: int) -> None:
-        sent = self._dropping.get(ino)
-        if sent is not None and not sent.done():
-            await asyncio.wrap_future(sent)
-
-    async def cleared(self, inodes: Sequence[int]) -> None:
-        settling = asyncio.create_task(self.settled())
-        try:
-            await asyncio.wait([settling], timeout=CACHED_S)  # a blocked name has expired by then
-        finally:
-            settling.cancel()
-        for ino in inodes:
-            await asyncio.shield(self.dropped(ino))
-
-    async def settled(self) -> None:
-        # A no-op ends when all earlier tasks are done.
-        await asyncio.gather(*(asyncio.wrap_future(thread.submit(lambda: None)) for thread in (self._pages, self._names)))
+    def send(self, message: bytes) -> None:
+        body = message[p.OUT_HEADER_BYTES :]
+        if p.OUT_HEADER.unpack_from(message)[1] == p.Notify.INVAL_INODE:
+            nodeid, offset, _ = p.NOTIFY_INVAL_INODE_OUT.unpack(body)
+            pyfuse3.invalidate_inode(nodeid, offset < 0)
+        else:
+            parent: Any = p.NOTIFY_INVAL_ENTRY_OUT.unpack_from(body)[0]
+            name: Any = body[p.NOTIFY_INVAL_ENTRY_OUT.size : -1]
+            pyfuse3.invalidate_entry(parent, name)
 
     def close(self) -> None:
-        for thread in (self._pages, self._names):
-            thread.shutdown(wait=False, cancel_futures=True)
-
-    @staticmethod
-    def _send(call: Callable[..., None], *arguments: Any) -> None:
-        try:
-            call(*arguments)
-        except OSError as failure:
-            if failure.errno != errno.ENOENT:  # ENOENT: not cached, which is what we want
-                log.debug("the kernel refused a notification: %s", failure)
+        pass
 
 
 class Pyfuse3Driver:
@@ -469,7 +423,7 @@ class Pyfuse3Driver:
         try:
             await pyfuse3.main()
         finally:
-            self._adapter.notifications.close()
+            await asyncio.to_thread(self._adapter.notifications.close)
             await asyncio.to_thread(pyfuse3.close, unmount=True)
             gone = self._adapter.nodes.clear()
             if gone:

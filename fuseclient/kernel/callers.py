@@ -1,4 +1,4 @@
-"""Reads from /proc whether the thread that made a request is being killed, and which kind of lock it waits for.
+"""Reads from /proc whether the thread that made a request is running or being killed, and which kind of lock it waits for.
 
 The kernel sends INTERRUPT for every signal that a waiting process receives, including harmless ones, such as progress timers
 and the Go runtime's preemption. On other file systems these do not interrupt system calls on files, and programs do not expect
@@ -41,6 +41,19 @@ def is_dying(pid: int) -> bool:
         return parse_dying(Path(f"/proc/{pid}/status").read_text(errors="replace"))
     except OSError:
         return False
+
+
+def state_in(status: Path) -> str:
+    """A thread's state, from its status file: R if it is runnable, D in an uninterruptible wait. Empty if we cannot see it."""
+    try:
+        return status.read_text(errors="replace").partition("\nState:\t")[2][:1]
+    except OSError:
+        return ""
+
+
+def is_busy(pid: int) -> bool:
+    """Whether a thread may still have to process an answer that has woken it. `pid` is 0 if we cannot see it."""
+    return not pid or state_in(Path(f"/proc/{pid}/status")) in ("R", "D")
 
 
 def parse_exiting(stat: str) -> bool:

@@ -22,6 +22,7 @@ unmounts first if it was given a function for that.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import functools
 import inspect
@@ -46,6 +47,7 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
 from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
     DriverOptions,
@@ -55,8 +57,8 @@ from keelfs.fuseclient.kernel.negotiation import (
     needs_another_round,
     negotiate,
 )
-from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, routes
+from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
+from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, kept_name, routes
 
 log = get_logger(__name__)
 
@@ -92,6 +94,10 @@ class Pending(NamedTuple):
     tick: int  # of the notifier's `invalidated`, when the wait began
 
 
+class _AtOnce(list[Buffer]):
+    """Data that the event loop must send itself, because an invalidation could overtake a thread."""
+
+
 class KernelDriver:
     """Serves Operations on a FUSE descriptor."""
 
@@ -117,6 +123,7 @@ class KernelDriver:
         self._totals = self._port.totals
         self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
+        self._old_sizes = self._notifier.ends.old_sizes
         self._check_lease = operations.check_lease
         self._read_into(bytearray(BUFFER_BYTES))
         self._routes: dict[int, Route] = {}
@@ -198,7 +205,6 @@ class KernelDriver:
             "interrupted": self._interrupted,
             "notifications_sent": self._notifier.sent,
             "notifications_unknown": self._notifier.unknown,
-            "notifications_dropped": self._notifier.dropped_names,
         }
 
     def _end(self, failure: Exception | None) -> None:
@@ -281,13 +287,15 @@ class KernelDriver:
             if value is not None and hasattr(value, "__await__"):
                 self._answer_later(unique, route, ino, request, pid, value)
             elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):
-                reply = route.encode(self._port, unique, request, value)
+                if self._old_sizes and opcode == Opcode.READ:
+                    value = self._checked_end(ino, request, pid, value)
+                reply = route.encode(self._port, unique, ino, request, value)
                 now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
                 self._send(unique, route, ino, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
             self._send_error(unique, errno.EIO)
         except Exception as error:
-            self._refuse(unique, route, pid, error)
+            self._refuse(unique, route, ino, request, pid, error)
         if not now_s:
             now_s = monotonic()
             if meter is not None and unique in self._pending:
@@ -363,13 +371,24 @@ class KernelDriver:
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
-            self._send(unique, route, ino, value, route.encode(port, unique, request, value))
+            if self._old_sizes and route.opcode == Opcode.READ:
+                value = self._checked_end(ino, request, pid, value)
+            self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
         except asyncio.CancelledError:
             self._send_error(unique, errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO)
         except Exception as error:
-            self._refuse(unique, route, pid, error)
+            self._refuse(unique, route, ino, request, pid, error)
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
+
+    def _checked_end(self, ino: int, request: codec.Read, pid: int, pieces: Sequence[Buffer]) -> Sequence[Buffer]:
+        """The result of a READ. Raises FsError if the kernel might ignore the end of the file that it shows (file_ends.py)."""
+        if ino not in self._old_sizes or request.flags & os.O_DIRECT:
+            return pieces
+        length = sum(map(len, pieces))
+        if not self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid):
+            raise FsError(errno.EINTR)
+        return pieces if length == request.size else _AtOnce(pieces)
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
@@ -406,7 +425,7 @@ class KernelDriver:
             else:  # the data of a read
                 pieces: Any = reply if len(reply) <= _PIECES_MAX else [b"".join(reply)]  # type: ignore[arg-type]
                 size = sum(map(len, pieces))
-                if size < _LONG_ANSWER_BYTES or self._senders is None:
+                if size < _LONG_ANSWER_BYTES or self._senders is None or isinstance(value, _AtOnce):
                     os.writev(self._fd, pieces)
                 else:
                     self._senders.send(_send_data, self._fd, pieces)
@@ -417,8 +436,12 @@ class KernelDriver:
             if not _is_withdrawn(failure):
                 raise
 
-    def _refuse(self, unique: int, route: Route, pid: int, error: Exception) -> None:
+    def _refuse(self, unique: int, route: Route, ino: int, request: Any, pid: int, error: Exception) -> None:
         if isinstance(error, FsError):
+            if route.opcode == Opcode.LOOKUP and (kept := kept_name(self._port, unique, ino, request, error.errno)):
+                with contextlib.suppress(OSError):  # as in `_send_error`
+                    self._send(unique, route, ino, None, kept)
+                return
             code = errno.ESTALE if error.errno == errno.ENOENT and route.opcode in GONE else error.errno
             if code == errno.ESTALE:
                 self._port.operations.looks_again(pid)
@@ -472,11 +495,12 @@ class KernelDriver:
     def _begin(self, agreed: Negotiated) -> None:
         self.agreed = agreed
         self._routes = routes(agreed.flags)
-        # Older kernels keep names after a lost connection, and some keep a listing although OPENDIR tells them not to.
-        self._port.follows_lease = self._port.caches_listings = agreed.has_epoch
+        self._port.caches_listings = agreed.drops_listings
+        if not agreed.has(InitFlag.HAS_EXPIRE_ONLY):
+            self._port.limit_name_lifetime("before Linux 6.5")
         if self._meter is not None:
             self._lanes = {int(opcode): self._meter.lanes[request_name(Opcode(opcode))].at_once for opcode in self._routes}
-        self._notifier.start(agreed)
+        self._notifier.start(expires_names=agreed.has(InitFlag.HAS_EXPIRE_ONLY))
         log.debug("FUSE 7.%d, flags %#x", agreed.minor, agreed.flags)
         self.ready.set()
 
@@ -509,7 +533,7 @@ class KernelDriver:
             return
         dying = is_dying(pending.pid)
         if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
-            self._leave(unique, errno.EINTR)
+            self._leave(unique, KEEPS_NAME if pending.route.opcode == Opcode.LOOKUP else errno.EINTR)
         elif self._ended is not None and not self._ended.done():
             self._loop.call_later(_LOOK_AGAIN_S, self._leave_if_dying, unique, looks - dying)
 

@@ -81,8 +81,8 @@ class Negotiated(NamedTuple):
         return bool(self.flags & flag)
 
     @property
-    def has_epoch(self) -> bool:
-        """Whether one notification can expire all names (Linux 6.16)."""
+    def drops_listings(self) -> bool:
+        """Whether the kernel surely drops a cached listing when OPENDIR tells it to (Linux 6.16)."""
         return self.minor >= 44
 
 

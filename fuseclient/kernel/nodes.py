@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 
 class NodeTable:
     __slots__ = ("_counts", "root")
+    is_exact = True
 
     def __init__(self, root: int) -> None:
         self.root = root
@@ -63,6 +64,7 @@ class UncountedNodes(NodeTable):
     """For a mount that keeps nothing for the kernel's inodes. It needs no memory, and assumes that the kernel has them all."""
 
     __slots__ = ()
+    is_exact = False
 
     def __contains__(self, ino: int) -> bool:
         return True

@@ -14,9 +14,10 @@ the end of the file would get these instead of what another mount has appended. 
 are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that takes too long, the attributes are sent in a way
 that the kernel does not cache them (`overtake`).
 
-Each inode or name is queued once. The number of inodes is bounded by what the kernel holds, that of names by ENTRIES_MAX.
-Beyond that, a single notification makes the kernel look up all names again (since 7.44). For older kernels the oldest names are
-dropped and counted, and expire there.
+Names are expired one by one, and never dropped all at once, because that would detach the mounts on them (dentries.py). Where
+the kernel cannot be told, or is blocked, the acknowledgement waits until the names have expired by themselves.
+
+Each inode or name is queued once, so what the kernel holds bounds the queues.
 """
 
 from __future__ import annotations
@@ -26,24 +27,25 @@ import errno
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
-from keelfs.fuseclient.kernel.negotiation import Negotiated
+from keelfs.fuseclient.kernel.dentries import Dentries
+from keelfs.fuseclient.kernel.file_ends import FileEnds
+from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
-from keelfs.fuseclient.kernel.protocol import InitFlag, Notify
+from keelfs.fuseclient.kernel.protocol import Notify
 from keelfs.protos.lease_times import CACHED_S
 
+#: Of a driver that does not track the kernel's names. Further ones are left to expire.
 ENTRIES_MAX: Final = 65_536
-#: How long an acknowledgement waits for names whose directory a request in the kernel holds.
-NAMES_S: Final = 0.0003
-_EVERYTHING: Final = "every name"
 _JOIN_S: Final = 1.0
+_TRY_AGAIN_S: Final = 0.001
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
 
 log = get_logger(__name__)
@@ -65,20 +67,33 @@ def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
     return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.INVAL_ENTRY, 0) + out
 
 
-def inc_epoch() -> bytes:
-    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.INC_EPOCH, 0)
+class Channel(Protocol):
+    """Takes notifications to the kernel. Several threads use it."""
+
+    def send(self, message: bytes) -> None:
+        """Raises OSError."""
+
+    def close(self) -> None: ...
 
 
-class Name(NamedTuple):
-    parent: int
-    name: bytes
+class DeviceChannel:
+    """Writes to its own copy of /dev/fuse: a thread may outlive the mount's, whose number could then belong to another file."""
+
+    def __init__(self, fd: int) -> None:
+        self._fd = os.dup(fd)
+
+    def send(self, message: bytes) -> None:
+        os.write(self._fd, message)
+
+    def close(self) -> None:
+        os.close(self._fd)
 
 
 class Names:
     """The queue of notifications about names, and the thread that writes them. A blocked one delays those after it."""
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
-        self.queued: dict[Hashable, bytes] = {}  # by name; or one message about every name
+        self.queued: dict[Hashable, Iterable[bytes]] = {}  # the messages about a name, or about a directory's names
         self.busy = False  # something is queued or being written
         self.wake = threading.Condition()  # held only briefly, never during a write
         self.thread = threading.Thread(target=self._run, name="fuse-names", daemon=True)
@@ -91,10 +106,11 @@ class Names:
         self._running = True
         self.thread.start()
 
-    def notify(self) -> None:
-        """Call this after queueing a message, while holding `wake`."""
-        self.busy = True
-        self.wake.notify()
+    def put(self, key: Hashable, messages: Iterable[bytes]) -> None:
+        with self.wake:
+            self.queued[key] = messages
+            self.busy = True
+            self.wake.notify()
 
     def settled(self) -> asyncio.Future[None] | None:
         """Completes when all messages queued so far are written. None: they already are."""
@@ -129,7 +145,7 @@ class Names:
                 return False
             settling, self._settling = self._settling, []
             writing, self.queued = self.queued, {}
-        there = all(map(self._write, writing.values()))
+        there = all(self._write(message) for messages in writing.values() for message in messages)
         with self.wake:
             self.busy = bool(self.queued)
         complete_threadsafe(settling)
@@ -137,111 +153,123 @@ class Names:
 
 
 class KernelNotifier:
-    """Sends the notifications of one mount. `knows`: whether the kernel references an inode. `nodeid`: the inode's node id."""
+    """Sends the notifications of one mount. `dentries` is None if the driver does not track names; they must then expire within
+    CACHED_S."""
 
-    def __init__(
-        self, fd: int, *, knows: Callable[[int], bool], nodeid: Callable[[int], int], entries_max: int = ENTRIES_MAX
-    ) -> None:
-        # Use our own descriptor: a thread may outlive the mount's, whose number could then belong to another file.
-        self._fd = os.dup(fd)
-        self._knows = knows
-        self._nodeid = nodeid
-        self._entries_max = entries_max
+    def __init__(self, channel: Channel, nodes: NodeTable, dentries: Dentries | None) -> None:
+        self._channel = channel
+        self._nodes = nodes
+        self._dentries = dentries
         self._flags = 0
-        self._has_epoch = False
         self._started = False
         self._closed = False
-        self.pages = PageDrops(self._write)  # contents of files, listings of directories
+        self._expired_s = 0.0  # when the outdated names of which the kernel was not told will have expired
+        self.pages = PageDrops(self._drop)  # contents of files, listings of directories
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = Names(self._write)
+        self.ends = FileEnds(self.pages, partial(inval_inode, data=True))
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
-        self.on_caching: Callable[[bool], None] = lambda allowed: None  # set by the port
+        self.may_cache = True
         self._counting = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
         self.unknown = 0
-        self.dropped_names = 0
 
-    def start(self, agreed: Negotiated) -> None:
-        """Start writing, beginning with the messages queued so far."""
-        # An expired name is looked up again and stays if it is the same file. Dropping a name would detach mounts below it.
-        self._flags = p.EXPIRE_ONLY if agreed.has(InitFlag.HAS_EXPIRE_ONLY) else 0
-        self._has_epoch = agreed.has_epoch
+    def start(self, *, expires_names: bool) -> None:
+        """Start writing, beginning with the messages queued so far. `expires_names`: the kernel can expire a name without
+        dropping it (Linux 6.5). Otherwise names must expire within CACHED_S."""
+        self._flags = p.EXPIRE_ONLY if expires_names else 0
         self._started = True
-        for key in self.names.queued:
-            if isinstance(key, Name):
-                self.names.queued[key] = inval_entry(key.parent, key.name, self._flags)
         self.pages.start()
         self._ranges.start()
         self.names.start()
 
-    def invalidate_inode(self, ino: int, *, data: bool) -> None:
+    def nodeid(self, ino: int) -> int:
+        return p.ROOT_ID if ino == self._nodes.root else ino
+
+    def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         self.invalidated.mark(ino)
-        if not self._knows(ino):
+        if ino not in self._nodes:
             return
-        nodeid = self._nodeid(ino)
-        if data or not self._started:  # dropping the pages drops the attributes, too
+        nodeid = self.nodeid(ino)
+        self.ends.changed(nodeid, old_size)
+        # Dropping the pages drops the attributes, too. Only a drop shows that it has overtaken a READ (file_ends.py).
+        if data or not self._started or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
         self._forget_attributes(nodeid)
 
-    def watch(self, ino: int) -> Callable[[], bool]:
-        """See KernelCache. A drop invalidates the attributes again when it begins."""
-        tick, is_queued = self.invalidated.tick, self.pages.is_queued(self._nodeid(ino))
-        return lambda: is_queued or self.invalidated.hit(ino, tick)
-
     def _forget_attributes(self, nodeid: int) -> None:
-        if self._started and not self._closed:
+        if self._started and not self._closed and not self.ends.is_held(nodeid):
             try:
-                os.write(self._fd, inval_inode(nodeid, data=False))
+                self._channel.send(inval_inode(nodeid, data=False))
             except OSError as failure:  # if the mount is gone, the next read reports it
-                if failure.errno == errno.ENOENT:  # the kernel may not have processed an answer with the old attributes yet
-                    self.look_up_again()
+                if failure.errno == errno.ENOENT:
+                    self.pages.put(nodeid, inval_inode(nodeid, data=True))  # see `_drop`
+
+    def drop_written(self, ino: int, offset: int, length: int) -> None:
+        """See KernelCache. The WRITE keeps its last page locked only if that page is incomplete, so nobody can read it."""
+        key = (self.nodeid(ino), offset, length)
+        if self._started and length > 0:
+            self._ranges.put(key, inval_range(*key))
+            self._ranges.wait_until_begun(key, even_if_queued=True)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        if not self._knows(parent):
+        if not self._directory_changes(parent):
             return
-        nodeid = self._nodeid(parent)
-        # With a name, the kernel drops the directory's listing only if it has that name cached. So drop the listing explicitly.
-        self.pages.put(nodeid, inval_inode(nodeid, data=True))
-        names = self.names
-        with names.wake:
-            if _EVERYTHING not in names.queued:
-                names.queued[Name(nodeid, name)] = inval_entry(nodeid, name, self._flags)
-                if len(names.queued) > self._entries_max:
-                    self._overflow(names.queued)
-            names.notify()
+        if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
+            self._leave_to_expire()
+        elif self._dentries is None or self._dentries.remove(parent, name):
+            self.names.put((parent, name), self._inval_entries(parent, [name]))
+
+    def expire_directory(self, ino: int) -> None:
+        if self._directory_changes(ino):
+            self._expire_names(ino)
+
+    def expire_names(self) -> None:
+        self.invalidated.mark_all()
+        for directory in [self._nodes.root] if self._dentries is None else self._dentries.cached_directories():
+            self._expire_names(directory)
+
+    def _directory_changes(self, ino: int) -> bool:
+        """Drop a directory's listing, and give its later names no lifetime. False: the kernel does not have the directory."""
+        if self._dentries is not None:
+            self._dentries.contend(ino)
+        if ino not in self._nodes:
+            return False
+        self.pages.put(self.nodeid(ino), inval_inode(self.nodeid(ino), data=True))
+        return True
+
+    def _expire_names(self, directory: int) -> None:
+        """Expire the names of a directory, most of which still exist."""
+        names = () if self._dentries is None else self._dentries.cached_names(directory)
+        if names is not None and self._flags:
+            self.names.put(directory, self._inval_entries(directory, names))
+        elif names is not None:
+            self._leave_to_expire()
+
+    def _inval_entries(self, directory: int, names: Iterable[bytes]) -> Iterable[bytes]:
+        """The messages, which the thread encodes as it writes them."""
+        return (inval_entry(self.nodeid(directory), name, self._flags) for name in names)
+
+    def _leave_to_expire(self) -> None:
+        self._expired_s = time.monotonic() + CACHED_S
 
     def allow_caching(self, allowed: bool) -> None:
-        self.on_caching(allowed)
-
-    def look_up_again(self) -> bool:
-        """See KernelCache. Needs no lock in the kernel, so it is in effect on return."""
-        if self._has_epoch:
-            self._write(inc_epoch())
-        return self._has_epoch
-
-    def _overflow(self, names: dict[Hashable, bytes]) -> None:
-        if self._has_epoch:
-            self.dropped_names += len(names)
-            names.clear()
-            names[_EVERYTHING] = inc_epoch()
-        else:
-            self.dropped_names += 1
-            del names[next(iter(names))]
+        self.may_cache = allowed
 
     def is_dropping(self, ino: int) -> bool:
         """Whether the kernel may still have old pages of the inode."""
-        return self.pages.has(self._nodeid(ino))
+        return self.pages.has(self.nodeid(ino))
 
     def overtake(self, ino: int) -> None:
         """Call this before sending attributes of an inode. The kernel must not cache them while it still has old pages. It
         ignores answers to requests that are older than an invalidation, so this sends an invalidation."""
         if self.is_dropping(ino):
-            self._forget_attributes(self._nodeid(ino))
+            self._forget_attributes(self.nodeid(ino))
 
     def dropped(self, ino: int) -> asyncio.Future[None] | None:
         """Completes when the kernel has dropped the inode's pages. None: it already has."""
-        return self.pages.dropped(self._nodeid(ino))
+        return self.pages.dropped(self.nodeid(ino))
 
     def settled(self) -> Awaitable[None] | None:
         """See KernelCache."""
@@ -253,23 +281,26 @@ class KernelNotifier:
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """See KernelCache."""
-        names = self.names.settled()
+        names, expired_s = self.names.settled(), self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
-        return self._clear(names, pages) if names is not None or pages else None
+        return self._clear(names, expired_s, pages) if names is not None or pages or expired_s > time.monotonic() else None
 
-    async def _clear(self, names: asyncio.Future[None] | None, pages: dict[int, asyncio.Future[None]]) -> None:
+    async def _clear(
+        self, names: asyncio.Future[None] | None, expired_s: float, pages: dict[int, asyncio.Future[None]]
+    ) -> None:
         """A request on a directory holds its lock until it is answered, which may wait for another mount, which waits for this
-        one. So a blocked name is overtaken: the kernel looks up all names again, which needs no lock (since 7.44). On older
-        kernels the name expires."""
+        one. So the wait for a blocked name ends when the name has expired."""
         if names is not None:
-            await asyncio.wait([names], timeout=NAMES_S if self._has_epoch else CACHED_S)
-            if not names.done() and self._has_epoch:
-                self._write(inc_epoch())
+            await asyncio.wait([names], timeout=CACHED_S)
+        if (left_s := expired_s - time.monotonic()) > 0:
+            await asyncio.sleep(left_s)
         for ino, whole in pages.items():
             if not whole.done():
-                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self._nodeid(ino)))
+                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self.nodeid(ino)))
 
     def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
+        if self.ends.is_held(nodeid):
+            return self.pages.dropped(nodeid)
         key = (nodeid, offset, length)
         self._ranges.put(key, inval_range(*key))
         return self._ranges.dropped(key)
@@ -291,26 +322,36 @@ class KernelNotifier:
         if any(thread.is_alive() for thread in threads):
             log.warning("a notification to the kernel is still held up; its thread ends with the mount")
             return
-        os.close(self._fd)
+        self._channel.close()
 
-    def _write(self, message: bytes) -> bool:
-        """Write a message. False: the mount is gone."""
-        if self._closed:
-            return False
-        try:
-            os.write(self._fd, message)
-        except OSError as failure:
-            if failure.errno in _GONE:
-                return False
-            if failure.errno == errno.ENOENT:  # not in the kernel's cache, which is what we want
-                with self._counting:
-                    self.unknown += 1
+    def _drop(self, message: bytes) -> bool:
+        """Write the invalidation of an inode. If the kernel does not find an inode that it was sent, it has not processed that
+        answer yet, or its FORGET is on the way. So repeat the message until one of the two has happened."""
+        nodeid = p.NOTIFY_INVAL_INODE_OUT.unpack_from(message, p.OUT_HEADER_BYTES)[0]
+        until_s = time.monotonic() + CACHED_S
+        return self._write(message, lambda: self._nodes.is_exact and nodeid in self._nodes and time.monotonic() < until_s)
+
+    def _write(self, message: bytes, is_expected: Callable[[], bool] = lambda: False) -> bool:
+        """Write a message, and again while the kernel lacks its subject and `is_expected`. False: the mount is gone."""
+        while not self._closed:
+            try:
+                self._channel.send(message)
+            except OSError as failure:
+                if failure.errno in _GONE:
+                    return False
+                if failure.errno != errno.ENOENT:
+                    log.warning("the kernel refused a notification: %s", failure)
+                elif is_expected():
+                    time.sleep(_TRY_AGAIN_S)
+                    continue
+                else:  # not in the kernel's cache, which is what we want
+                    with self._counting:
+                        self.unknown += 1
             else:
-                log.warning("the kernel refused a notification: %s", failure)
+                with self._counting:
+                    self.sent += 1
             return True
-        with self._counting:
-            self.sent += 1
-        return True
+        return False
 
 
 async def _all(waiting: list[asyncio.Future[None]]) -> None:

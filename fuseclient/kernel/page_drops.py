@@ -9,10 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Hashable, Iterable
+from pathlib import Path
 from typing import Final, NamedTuple
 
+from keelfs.fuseclient.kernel.callers import state_in
+
 THREADS_MAX: Final = 16
+_BEGIN_MAX_S: Final = 1.0
+_LOOK_AGAIN_S: Final = 0.0002
 
 
 class Order(NamedTuple):
@@ -31,6 +37,8 @@ class PageDrops:
         self._write = write
         self._queued: dict[Hashable, Order] = {}  # by node id, or by node id and range
         self._writing: dict[Hashable, Order] = {}
+        self._writers: dict[Hashable, int] = {}  # the threads of `_writing`
+        self._held: set[Hashable] = set()
         self._changed = threading.Condition()  # held only briefly, never during a write
         self._idle = 0
         self._running = False
@@ -54,9 +62,32 @@ class PageDrops:
         with self._changed:
             return self._running and (key in self._queued or key in self._writing)
 
-    def is_queued(self, key: Hashable) -> bool:
+    def hold(self, key: Hashable, message: bytes) -> None:
+        """Queue an order that does not begin until `release`. Those who wait for an earlier order wait for this one instead."""
         with self._changed:
-            return self._running and key in self._queued
+            self.busy = True
+            self._held.add(key)
+            order = self._queued.setdefault(key, Order(message, []))
+            if (earlier := self._writing.get(key)) is not None:
+                order.waiting.extend(earlier.waiting)
+                earlier.waiting.clear()
+
+    def release(self, key: Hashable) -> None:
+        with self._changed:
+            self._held.remove(key)
+            if key not in self._writing:
+                self._call_thread()
+
+    def wait_until_begun(self, key: Hashable, *, even_if_queued: bool = False) -> None:
+        """Block until the order that is being written has ended, or waits in the kernel for a page. By then, the kernel has
+        invalidated the attributes and dropped the pages before that one. The thread only has to get a CPU for that."""
+        until_s = time.monotonic() + _BEGIN_MAX_S
+        while time.monotonic() < until_s:
+            with self._changed:
+                thread, is_queued = self._writers.get(key), even_if_queued and key in self._queued
+            if not is_queued and (thread is None or state_in(Path(f"/proc/self/task/{thread}/status")) in ("D", "")):
+                return
+            time.sleep(_LOOK_AGAIN_S)
 
     def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
         """Completes when the kernel has dropped the inode's current pages. None: there is nothing to wait for."""
@@ -93,7 +124,7 @@ class PageDrops:
             key, order = taken
             there = self._write(order.message)
             with self._changed:
-                del self._writing[key]
+                del self._writing[key], self._writers[key]
                 self.busy = bool(self._queued or self._writing)
             complete_threadsafe(order.waiting)
             if not there:
@@ -104,9 +135,10 @@ class PageDrops:
         """Wait for the next order; None after `close`."""
         with self._changed:
             while self._running:
-                key = next((queued for queued in self._queued if queued not in self._writing), None)
+                key = next((one for one in self._queued if one not in self._writing and one not in self._held), None)
                 if key is not None:
                     order = self._writing[key] = self._queued.pop(key)
+                    self._writers[key] = threading.get_native_id()
                     return key, order
                 self._idle += 1
                 self._changed.wait()

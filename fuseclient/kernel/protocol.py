@@ -79,7 +79,6 @@ class Notify(enum.IntEnum):
     INVAL_INODE = 2
     INVAL_ENTRY = 3
     RESEND = 7  # since 7.40
-    INC_EPOCH = 8  # since 7.44
 
 
 class InitFlag(enum.IntFlag):

@@ -36,10 +36,10 @@ _ERRNO_MAX: Final = 511  # the kernel ignores replies with larger ones, and the 
 
 
 class Listing(NamedTuple):
-    """The body of a READDIRPLUS reply, and the inodes to which it gives the kernel a reference."""
+    """The body of a READDIRPLUS reply, and the entries to which it gives the kernel a reference."""
 
     body: bytes
-    referenced: list[int]
+    referenced: list[tuple[bytes, Attr]]
 
 
 def split_seconds(seconds: float) -> tuple[int, int]:
@@ -152,26 +152,36 @@ def is_set_id(attr: Attr) -> bool:
     return attr.raw[_TYPE_AT] in _SET_ID
 
 
+def identity_of(attr: Attr) -> int:
+    """The generation and the type. The kernel compares them and the node id to tell whether a name still has its inode."""
+    kind = attr.raw[_TYPE_AT] >> 4
+    return attr.data_version << 4 | kind if kind == _DIRECTORY >> 4 else kind
+
+
+def same_entry(unique: int, nodeid: int, identity: int) -> bytes:
+    """The reply that lets the kernel keep a name, without a lifetime. Its attributes have only the type."""
+    attr = bytearray(p.FUSE_ATTR.size)
+    attr[_TYPE_AT] = (identity & 0xF) << 4
+    return body(unique, p.ENTRY_OUT_HEAD.pack(nodeid, identity >> 4, 0, 0, 0, 0) + attr)
+
+
 class Replies:
     """Encodes the replies that have a cache lifetime.
 
     Attributes with set-id bits have a lifetime of 0: the kernel grants a program's privileges by its cached mode, and a write
     clears the bits without updating that cache. `set_id` collects the inodes for which such attributes were sent.
 
-    `lease_s` is added to every lifetime but 0. The attributes of directories do not get it: programs reach their working
-    directory without a name, so nothing would expire them after a lost connection or a takeover.
+    `negative_ttl_s`: for how long the kernel may cache that a name is missing.
     """
 
-    def __init__(self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float, lease_s: int = 0) -> None:
-        self._ttls_s = (entry_ttl_s, attr_ttl_s, negative_ttl_s)
-        self._longer: dict[int, Replies] = {}
-        (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = (
-            split_seconds(ttl_s and ttl_s + lease_s) for ttl_s in self._ttls_s
+    def __init__(self, *, entry_ttl_s: float, attr_ttl_s: float, negative_ttl_s: float = 0.0) -> None:
+        self.entry_ttl_s = entry_ttl_s
+        (entry, entry_nsec), (attr, attr_nsec), (negative, negative_nsec) = map(
+            split_seconds, (entry_ttl_s, attr_ttl_s, negative_ttl_s)
         )
-        directory, directory_nsec = split_seconds(attr_ttl_s)
         # After the node id come the generation and the lifetimes. Inode numbers are never reused, so the generation is 0 except
         # for directories: a removed one may be restored from the trash, and the kernel would still treat it as removed.
-        self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, directory, entry_nsec, directory_nsec)[16:]
+        self._lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[16:]
         self._junction_lifetimes: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[16:]
         self._entry_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, attr, entry_nsec, attr_nsec)[8:]
         self._set_id_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, entry, 0, entry_nsec, 0)[8:]
@@ -180,15 +190,6 @@ class Replies:
         self._negative_rest: bytes = p.ENTRY_OUT_HEAD.pack(0, 0, negative, 0, negative_nsec, 0)[8:] + bytes(p.FUSE_ATTR.size)
         self._remembers_absence = bool(negative or negative_nsec)
         self.set_id: set[int] = set()
-
-    def longer(self, lease_s: int) -> Replies:
-        """The same replies while the lease lasts for so many seconds."""
-        found = self._longer.get(lease_s)
-        if found is None:
-            entry_s, attr_s, negative_s = self._ttls_s
-            found = Replies(entry_ttl_s=entry_s, attr_ttl_s=attr_s, negative_ttl_s=negative_s, lease_s=lease_s)
-            found.set_id, self._longer[lease_s] = self.set_id, found
-        return found
 
     def entry(self, unique: int, nodeid: int, attr: Attr) -> bytes:
         raw = attr.raw
@@ -240,7 +241,7 @@ class Replies:
         Entries without attributes, "." and ".." have the node id 0: the kernel lists them without taking a reference.
         """
         pieces: list[bytes] = []
-        referenced: list[int] = []
+        referenced: list[tuple[bytes, Attr]] = []
         left = size_max
         for name, ino, kind, cookie, attr in items:
             padding = _PADDING[len(name) & 7]
@@ -252,5 +253,5 @@ class Replies:
             else:
                 raw = attr.raw
                 pieces.append(raw[:8] + self._rest(raw) + raw[:88] + _DIRENT(ino, cookie, len(name), kind) + name + padding)
-                referenced.append(ino)
+                referenced.append((name, attr))
         return Listing(b"".join(pieces), referenced)

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
+from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
@@ -37,10 +38,12 @@ from keelfs.client.statistics.meter import Totals
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.callers import locks_open_file
+from keelfs.fuseclient.kernel.dentries import Dentries, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
-from keelfs.fuseclient.kernel.notify import KernelNotifier
+from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.programs import Programs
 from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.protos.lease_times import CACHED_S
 
 Reply: TypeAlias = "bytes | list[Buffer]"
 
@@ -61,37 +64,58 @@ class Port:
         self.operations = operations
         self.root = operations.root
         self.nodes = nodes(operations.root)
-        self.notifier = KernelNotifier(fd, knows=self.nodes.__contains__, nodeid=self.nodeid)
+        self.dentries = Dentries(self.nodes)
+        self.notifier = KernelNotifier(DeviceChannel(fd), self.nodes, self.dentries)
         self.pages = self.notifier.pages
         self.suid = suid
-        self.follows_lease = self.caches_listings = False  # set by the driver, if the kernel can
+        self.caches_listings = False  # set by the driver, if the kernel can
         self.totals = totals or Totals()
         self.programs = Programs()
-        self.replies = replies.Replies(
-            entry_ttl_s=operations.entry_ttl_s,
-            attr_ttl_s=operations.attr_ttl_s,
-            negative_ttl_s=operations.negative_ttl_s,
-        )
-        choices = {True: self.replies, False: self.doubtful().replies}
-        self.notifier.on_caching = lambda allowed: setattr(self, "replies", choices[allowed])
+        self.set_id: set[int] = set()  # inodes that were sent with set-id bits
+        # Without a lifetime, every use of a name is a lookup, whose answer may depend on the caller.
+        self.tracks_names = self.nodes.is_exact and operations.entry_ttl_s > 0
+        self.is_doubtful = False
+        self._uncached = self._replies(0, 0)
+        self._contended = self._replies(0, operations.attr_ttl_s)
+        self._usual = self._replies(operations.entry_ttl_s, operations.attr_ttl_s)
 
-    def lasting(self) -> replies.Replies:
-        """The replies whose lifetimes end with the lease. So a frozen mount shows nothing old when others stop waiting."""
-        return self.replies.longer(int(self.operations.lease_left_s())) if self.follows_lease else self.replies
+    def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> replies.Replies:
+        """Only a tree that never changes, whose nodes are not counted, lets the kernel cache missing names (dentries.py)."""
+        negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
+        made = replies.Replies(entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s)
+        made.set_id = self.set_id
+        return made
+
+    def limit_name_lifetime(self, why: str) -> None:
+        """Let names expire within CACHED_S, because the driver cannot always expire them itself."""
+        if self.tracks_names and self._usual.entry_ttl_s > CACHED_S:
+            warn_of_limited_lifetime(why)
+            self._usual = self._replies(CACHED_S, self.operations.attr_ttl_s)
+
+    @property
+    def replies(self) -> replies.Replies:
+        return self._usual if self.notifier.may_cache and not self.is_doubtful else self._uncached
+
+    def replies_in(self, directory: int) -> replies.Replies:
+        """The replies that give the kernel names of this directory."""
+        usual = self.replies
+        return self._contended if usual is self._usual and self.dentries.is_contended(directory) else usual
 
     def doubtful(self) -> Port:
         """The same port for an answer that was delayed: it may be out of date, so the kernel must not cache it."""
         other = copy.copy(self)
-        other.replies = replies.Replies(entry_ttl_s=0, attr_ttl_s=0, negative_ttl_s=0)
-        other.replies.set_id = self.replies.set_id
+        other.is_doubtful = True
         return other
 
     def forget(self, pairs: Iterable[tuple[int, int]]) -> None:
         """The kernel returns references: pairs (inode, number)."""
         gone = self.nodes.forget(pairs)
         if gone:
-            if self.replies.set_id:
-                self.replies.set_id.difference_update(gone)
+            if self.set_id:
+                self.set_id.difference_update(gone)
+            if self.notifier.ends.old_sizes:
+                self.notifier.ends.forget(gone)
+            self.dentries.forgot(len(gone))
             self.operations.forget(gone)
 
     def close(self, ino: int, fh: int) -> None:
@@ -107,7 +131,7 @@ class Port:
 
 
 Call: TypeAlias = "Callable[[Port, int, Any, Caller], Any]"
-Encode: TypeAlias = "Callable[[Port, int, Any, Any], Reply]"
+Encode: TypeAlias = "Callable[[Port, int, int, Any, Any], Reply]"
 Undo: TypeAlias = "Callable[[Port, int, Any], None]"
 
 
@@ -141,7 +165,7 @@ def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 def _kills(port: Port, ino: int, caller: Caller) -> bool:
     """Whether the change clears set-id bits although the kernel does not request it: overlayfs, for example, makes its users'
     changes with credentials of its own."""
-    return ino in port.replies.set_id and not keeps_set_id(caller)
+    return ino in port.set_id and not keeps_set_id(caller)
 
 
 def _create(port: Port, ino: int, r: codec.Create, caller: Caller) -> Any:
@@ -178,6 +202,7 @@ def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 
 
 def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
+    port.dentries.before_rename((ino, r.name), (port.ino(r.newdir), r.newname))
     return port.operations.names.rename(ino, r.name, port.ino(r.newdir), r.newname, r.flags, caller)
 
 
@@ -272,7 +297,7 @@ def _open(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
     if r.open_flags & p.OPEN_KILL_SUIDGID or (flags & os.O_TRUNC and _kills(port, ino, caller)):
         flags |= OPEN_KILL_PRIV
     opening = port.operations.io.open(ino, flags, caller)
-    if port.suid and r.flags & p.FMODE_EXEC and ino in port.replies.set_id:
+    if port.suid and r.flags & p.FMODE_EXEC and ino in port.set_id:
         return _open_program(port, ino, opening, caller)
     return opening
 
@@ -383,57 +408,88 @@ def _fsyncdir(port: Port, ino: int, r: codec.Fsync, caller: Caller) -> Any:
 
 def _only(encode: Callable[[int, Any], bytes]) -> Encode:
     """An answer that depends on nothing but its value."""
-    return lambda port, unique, r, value: encode(unique, value)
+    return lambda port, unique, ino, r, value: encode(unique, value)
 
 
-def _done(port: Port, unique: int, r: Any, value: None) -> Reply:
+def _done(port: Port, unique: int, ino: int, r: Any, value: None) -> Reply:
     return replies.done(unique)
 
 
-def _entry(port: Port, unique: int, r: Any, attr: Attr) -> Reply:
-    ino = attr.ino
-    if port.pages.busy:
-        port.notifier.overtake(ino)
-    if ino == port.root:
-        return port.replies.entry(unique, p.ROOT_ID, attr)
-    port.nodes.add(ino)
-    return port.lasting().entry(unique, ino, attr)
-
-
-def _looked_up(port: Port, unique: int, r: Any, attr: Attr | None) -> Reply:
-    return port.lasting().absent(unique) if attr is None else _entry(port, unique, r, attr)
-
-
-def _created(port: Port, unique: int, r: Any, value: tuple[Attr, Opened]) -> Reply:
-    attr, file = value
-    reply = port.lasting().created(unique, port.nodeid(attr.ino), attr, file)
+def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> replies.Replies:
+    """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
+    chosen = port.replies_in(parent)
     port.nodes.add(attr.ino)
-    return reply
+    if port.tracks_names and name not in _NO_NAMES:
+        port.dentries.add(parent, ((name, attr),), chosen.entry_ttl_s)
+    return chosen
 
 
-def _attr(port: Port, unique: int, r: Any, attr: Attr) -> Reply:
+#: The kernel uses the last one for a file without a name.
+_NO_NAMES: Final = (b".", b"..", b"/")
+
+
+def _entry(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
-    return (port.lasting() if replies.is_file(attr) else port.replies).attr(unique, attr)
+    return _naming(port, ino, r.name, attr).entry(unique, port.nodeid(attr.ino), attr)
 
 
-def _changed(port: Port, unique: int, r: codec.SetAttr, attr: Attr) -> Reply:
+def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
+    if attr is not None:
+        return _entry(port, unique, ino, r, attr)
+    port.dentries.remove(ino, r.name)
+    return port.replies.absent(unique)
+
+
+def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
+    """The reply to a LOOKUP that has failed although the name may still exist, if the kernel has that name. An error would
+    detach the mounts below it. The kernel ignores the reply's attributes, so its next request fails in place of this one."""
+    known = port.dentries.get(ino, r.name)
+    if known is None or known[0] not in port.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
+        return None
+    port.notifier.invalidate_inode(known[0], data=False)
+    port.nodes.add(known[0])
+    return replies.same_entry(unique, known[0], known[2])
+
+
+def _created(port: Port, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
+    attr, file = value
+    return _naming(port, ino, r.name, attr).created(unique, port.nodeid(attr.ino), attr, file)
+
+
+def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
+    port.dentries.remove(ino, r.name)
+    return replies.done(unique)
+
+
+def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
+    port.dentries.renamed((ino, r.name), (port.ino(r.newdir), r.newname), exchanged=bool(r.flags & RENAME_EXCHANGE))
+    return replies.done(unique)
+
+
+def _attr(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
+    if port.pages.busy:
+        port.notifier.overtake(attr.ino)
+    return port.replies.attr(unique, attr)
+
+
+def _changed(port: Port, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
     """For replies whose attributes the kernel caches even if told not to."""
-    port.replies.set_id.discard(attr.ino)
-    return _attr(port, unique, r, attr)
+    port.set_id.discard(attr.ino)
+    return _attr(port, unique, ino, r, attr)
 
 
-def _extended(port: Port, unique: int, r: Any, attr: Attr) -> Reply:
+def _extended(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
     return port.replies.statx(unique, attr)
 
 
-def _inode_flags(port: Port, unique: int, r: codec.Ioctl, flags: int) -> Reply:
+def _inode_flags(port: Port, unique: int, ino: int, r: codec.Ioctl, flags: int) -> Reply:
     return replies.body(unique, file_attributes.answer(r, flags))
 
 
-def _sized(port: Port, unique: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
+def _sized(port: Port, unique: int, ino: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
     """A caller whose buffer size is 0 gets the length; one whose buffer is too small gets ERANGE."""
     if r.size == 0:
         return replies.length(unique, len(value))
@@ -442,11 +498,11 @@ def _sized(port: Port, unique: int, r: codec.GetXattr | codec.ListXattr, value: 
     return replies.body(unique, value)
 
 
-def _data(port: Port, unique: int, r: codec.Read, pieces: Sequence[Buffer]) -> Reply:
+def _data(port: Port, unique: int, ino: int, r: codec.Read, pieces: Sequence[Buffer]) -> Reply:
     return replies.buffers(unique, pieces, r.size)
 
 
-def _written(port: Port, unique: int, r: codec.Write, size: int) -> Reply:
+def _written(port: Port, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
     port.totals.written_bytes += size
     if size < r.size and r.write_flags & p.WRITE_CACHE:
         # Pages of a mapping: the kernel marks them as clean whatever size is returned, and msync(2) reports only errors.
@@ -454,19 +510,22 @@ def _written(port: Port, unique: int, r: codec.Write, size: int) -> Reply:
     return replies.written(unique, size)
 
 
-def _opened_directory(port: Port, unique: int, r: codec.Open, directory: Opened) -> Reply:
+def _opened_directory(port: Port, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
     return replies.opened(unique, directory if port.caches_listings else Opened(directory.fh))
 
 
-def _listing(port: Port, unique: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
+def _listing(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     return replies.body(unique, replies.directory(items, r.size))
 
 
-def _listing_plus(port: Port, unique: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
+def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     if port.pages.busy:  # leave out attributes that must wait: a program that needs them causes a lookup
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
-    listing = port.lasting().directory_plus(items, r.size)
-    port.nodes.add_all(listing.referenced)
+    chosen = port.replies_in(ino)
+    listing = chosen.directory_plus(items, r.size)
+    port.nodes.add_all([attr.ino for _, attr in listing.referenced])
+    if port.tracks_names:
+        port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)
     return replies.body(unique, listing.body)
 
 
@@ -508,10 +567,10 @@ _TABLE: Final[tuple[tuple[Opcode, Call, Encode, OnSignal, Undo | None], ...]] = 
     (Opcode.SYMLINK, _symlink, _entry, _LINGERS, _forget_entry),
     (Opcode.MKNOD, _mknod, _entry, _LINGERS, _forget_entry),
     (Opcode.MKDIR, _mkdir, _entry, _LINGERS, _forget_entry),
-    (Opcode.UNLINK, _unlink, _done, _LINGERS, None),
-    (Opcode.RMDIR, _rmdir, _done, _LINGERS, None),
-    (Opcode.RENAME, _rename, _done, _LINGERS, None),
-    (Opcode.RENAME2, _rename, _done, _LINGERS, None),
+    (Opcode.UNLINK, _unlink, _removed, _LINGERS, None),
+    (Opcode.RMDIR, _rmdir, _removed, _LINGERS, None),
+    (Opcode.RENAME, _rename, _renamed, _LINGERS, None),
+    (Opcode.RENAME2, _rename, _renamed, _LINGERS, None),
     (Opcode.LINK, _link, _entry, _LINGERS, _forget_entry),
     (Opcode.OPEN, _open, _only(replies.opened), _LINGERS, close_file),
     (Opcode.READ, _read, _data, _LEAVES, None),

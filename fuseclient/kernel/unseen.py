@@ -55,6 +55,7 @@ _FORGET: Final[dict[int, Callable[[Port, int, Any], None]]] = {
     Opcode.RENAME2: _renamed,
     Opcode.LINK: _linked,
     Opcode.OPEN: _changed,  # it may have truncated
+    Opcode.WRITE: _changed,
     Opcode.SETATTR: _changed,
     Opcode.SETXATTR: _changed,
     Opcode.REMOVEXATTR: _changed,

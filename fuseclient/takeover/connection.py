@@ -19,9 +19,9 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel import codec, replies
 from keelfs.fuseclient.kernel import protocol as p
+from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.loop import BUFFER_BYTES
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated, init_reply, negotiate
-from keelfs.fuseclient.kernel.notify import inc_epoch
 from keelfs.fuseclient.kernel.protocol import InitFlag, Notify, Opcode
 from keelfs.fuseclient.takeover.status import replace_file
 
@@ -77,13 +77,10 @@ class FuseConnection:
             self.buffer = mmap.mmap(file.fileno(), BUFFER_BYTES)
         if self.saved is not None:
             self._write(bytes.fromhex(self.saved.reply))  # the worker may have died just before this
-            # Before the attach: soon after it, the changes of others stop waiting for the earlier worker's lease.
-            if self.saved.agreed.has_epoch and not self.saved.snapshot_source:
-                self._write(inc_epoch())
             if self.resends:
                 self._write(_RESEND)
             else:
-                self.refuse(self._header.unique)
+                self.refuse(self._header.unique, is_lookup=self._header.opcode == Opcode.LOOKUP)
         self.first = self._read()
         if self.first and self._header.opcode == Opcode.WRITE:  # the volume may be encrypted
             self.buffer[p.IN_HEADER.size : len(self.first)] = bytes(len(self.first) - p.IN_HEADER.size)
@@ -118,10 +115,10 @@ class FuseConnection:
         self._write(reply)
         return self.saved
 
-    def refuse(self, unique: int) -> None:
-        """Answer a request with EIO, unless it has its answer."""
+    def refuse(self, unique: int, *, is_lookup: bool) -> None:
+        """Answer a request with an error, unless it has its answer."""
         if unique:
-            self._write(replies.error(unique, errno.EIO))
+            self._write(replies.error(unique, KEEPS_NAME if is_lookup else errno.EIO))
 
     def _read(self) -> bytes:
         os.set_blocking(self.fd, False)

@@ -74,6 +74,7 @@ class RecordingDriver(KernelDriver):
         """Call this before `serve`. `continues`: an earlier worker has served the connection."""
         self._begin(agreed)
         self._port.caches_listings = False  # a successor does not know the open directories, so it could not drop them
+        self._port.limit_name_lifetime("with takeover")  # nor does it know the names
         self._tree.referenced = self._port.nodes
         self._continues = continues
         if not continues:
@@ -82,8 +83,8 @@ class RecordingDriver(KernelDriver):
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
         if not self._resends:
-            for unique in self._recorded.tries:
-                self._connection.refuse(unique)
+            for unique, (opcode, _) in self._recorded.tries.items():
+                self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
         self._port.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
 
     async def serve(self) -> None:
@@ -163,7 +164,7 @@ class RecordingDriver(KernelDriver):
         self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
     ) -> None:
         if not self._resends:
-            self._recorded.note_try(unique, 0, time.monotonic())
+            self._recorded.note_try(unique, route.opcode, time.monotonic())  # it never comes again, so it needs no blame
         elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:  # the name may have changed since the recorded outcome
             port = self._port.doubtful()
         super()._answer_later(unique, route, ino, request, pid, awaitable, port)

@@ -50,7 +50,6 @@ class Options:
 
     entry_ttl_s: float = 1.0
     attr_ttl_s: float = 1.0
-    negative_ttl_s: float = 1.0
     hold_after_s: float = HOLD_AFTER_S
     atime: str = RELATIME
     attrs_max: int = ATTRS_MAX
@@ -73,7 +72,7 @@ def _caches(meta: MetaApi, data: DataPath, reservation: QuotaReservation | None,
         attrs_max=options.attrs_max,
         entries_max=options.entries_max,
         huge=options.huge_directory,
-        kernel_ttl_s=max(options.entry_ttl_s, options.attr_ttl_s),
+        kernel_ttl_s=options.attr_ttl_s,
         hold_after_s=options.hold_after_s,
     )
 
@@ -104,7 +103,7 @@ class FileSystem:
     ) -> None:
         self.root = meta.root
         self.options, self.acl = options, options.acl
-        self.entry_ttl_s, self.negative_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.negative_ttl_s, options.attr_ttl_s
+        self.entry_ttl_s, self.attr_ttl_s = options.entry_ttl_s, options.attr_ttl_s
         self._data = data
         cache = self.cache = _caches(meta, data, reservation, options)
         times = self._times = AccessTimes(cache, options.atime)
@@ -115,7 +114,7 @@ class FileSystem:
         self.reopening = Reopening(cache, self.io)
         self.locks = Locks(cache, self.io)
         self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
-        self.check_lease, self.lease_left_s = meta.check_lease, meta.lease_left_s
+        self.check_lease = meta.check_lease
         meta.events.reset.subscribe(self.reset)
         meta.events.needs_lease.subscribe(self._needs_lease)
         cache.always_asks = self._is_strong = options.strong
@@ -124,7 +123,7 @@ class FileSystem:
 
     def _needs_lease(self) -> bool:
         """Whether programs may see something cached without a request that can wait. Only the kernel's requests can."""
-        cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s)
+        cache, ttl_s = self.cache, max(self.entry_ttl_s, self.attr_ttl_s)
         return cache.kernel is None or ttl_s > CACHED_S or bool(cache.files or cache.handles.dirs)
 
     def _follow_right_to_cache(self) -> None:

@@ -11,7 +11,7 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
 
 from keelfs.base.buffers import Buffer
@@ -113,20 +113,22 @@ class LockRange(NamedTuple):
 
 
 class KernelCache(Protocol):
-    """Invalidates the kernel's caches; the driver implements it. Never blocks, and ignores unknown inodes."""
+    """Invalidates the kernel's caches; the driver implements it. Never waits for a request, and ignores unknown inodes."""
 
-    def invalidate_inode(self, ino: int, *, data: bool) -> None:
-        """Drop the attributes, and with `data` also the pages."""
+    def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
+        """Drop the attributes, and with `data` also the pages. `old_size`: of a file that may have become shorter, in bytes."""
 
-    def watch(self, ino: int) -> Callable[[], bool]:
-        """Returns a function that tells whether an invalidation of the inode may have reached the kernel since this call."""
+    def drop_written(self, ino: int, offset: int, length: int) -> None:
+        """Drop the pages into which the kernel has copied the refused part of a write. They are gone when this returns."""
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """Drop the name in that directory, and the directory's cached listing."""
+        """A name has changed: look it up again when it is used next, and drop the directory's cached listing."""
 
-    def look_up_again(self) -> bool:
-        """Every name is looked up again when it is used next, which also renews the attributes. Kernels before protocol 7.44
-        use what they have cached until it expires: then this returns False."""
+    def expire_directory(self, ino: int) -> None:
+        """The same for all names of a directory. Mounts on those that still exist stay."""
+
+    def expire_names(self) -> None:
+        """Look every name up again when it is used next, which also renews the attributes. Mounts stay as above."""
 
     def allow_caching(self, allowed: bool) -> None:
         """Whether the kernel may keep the names and attributes of later answers."""
@@ -229,7 +231,6 @@ class Operations(Protocol):
     acl: bool  # the driver must make the kernel enforce POSIX ACLs
     entry_ttl_s: float
     attr_ttl_s: float
-    negative_ttl_s: float
 
     @property
     def names(self) -> NameOperations: ...
@@ -246,9 +247,6 @@ class Operations(Protocol):
     def check_lease(self) -> Awaitable[None] | None:
         """Drop the caches if their lease has lapsed. Call this before each request: the process may have been stopped.
         The request must wait for the result, if there is one."""
-
-    def lease_left_s(self) -> float:
-        """For how long other mounts' changes would wait for this one if it stopped now, less the default lifetime."""
 
     def is_cut_off(self) -> bool:
         """Whether the metadata service is unreachable, so that requests wait."""
@@ -295,7 +293,7 @@ class OperationsWrapper:
         self._inner = inner
         self.names = self.attributes = self.io = self.locks = self.listings = self
         self.root, self.acl = inner.root, inner.acl
-        self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s = inner.entry_ttl_s, inner.attr_ttl_s, inner.negative_ttl_s
+        self.entry_ttl_s, self.attr_ttl_s = inner.entry_ttl_s, inner.attr_ttl_s
 
     def __getattr__(self, name: str) -> Any:
         found = self.__dict__[name] = member(self._inner, name)

@@ -79,7 +79,7 @@ class SnapshotCalls(OperationsWrapper):
 
     def __init__(self, files: FileSystem, meta: MetaClient) -> None:
         super().__init__(files)
-        self.entry_ttl_s = self.attr_ttl_s = self.negative_ttl_s = FOREVER_S
+        self.entry_ttl_s = self.attr_ttl_s = FOREVER_S
         self._files = files
         self._meta = meta
         self._scope = meta.terms.scope
@@ -166,6 +166,5 @@ class SnapshotCalls(OperationsWrapper):
             recent.close_oldest(keep=0)
         self._files.cache.forget_all()
         if self._kernel is not None:
-            self._kernel.look_up_again()
-            for ino in inodes:  # older kernels keep the names, but need a directory's attributes to pass through it
+            for ino in inodes:  # the kernel keeps the names, but needs a directory's attributes to pass through it
                 self._kernel.invalidate_inode(ino, data=True)

@@ -173,9 +173,6 @@ class LocalMeta:
     def check_lease(self) -> None:
         pass
 
-    def lease_left_s(self) -> float:
-        return 0.0
-
     def hold(self, ino: int) -> None:
         self.session.hold(ino)
 

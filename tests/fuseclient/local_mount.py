@@ -48,14 +48,18 @@ class Kernel:
     def __init__(self) -> None:
         self.inodes: list[tuple[int, bool]] = []
         self.entries: list[tuple[int, bytes]] = []
-        self.epochs = 0
+        self.old_sizes: list[tuple[int, int]] = []
+        self.refused: list[tuple[int, int, int]] = []
+        self.directories: list[int] = []
+        self.expiries = 0  # of all names
 
-    def invalidate_inode(self, ino: int, *, data: bool) -> None:
+    def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         self.inodes.append((ino, data))
+        if old_size:
+            self.old_sizes.append((ino, old_size))
 
-    def watch(self, ino: int) -> Callable[[], bool]:
-        count = len(self.inodes)
-        return lambda: any(one == ino for one, _ in self.inodes[count:])
+    def drop_written(self, ino: int, offset: int, length: int) -> None:
+        self.refused.append((ino, offset, length))
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self.entries.append((parent, name))
@@ -63,9 +67,11 @@ class Kernel:
     def allow_caching(self, allowed: bool) -> None:
         self.may_cache = allowed
 
-    def look_up_again(self) -> bool:
-        self.epochs += 1
-        return True
+    def expire_directory(self, ino: int) -> None:
+        self.directories.append(ino)
+
+    def expire_names(self) -> None:
+        self.expiries += 1
 
     def settled(self) -> None:
         return None

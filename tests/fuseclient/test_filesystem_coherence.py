@@ -58,7 +58,7 @@ async def test_after_a_reset_the_kernel_asks_again_for_what_it_would_keep_for_lo
     """Others may have changed it while nobody could tell."""
     for ttl_s, told in ((600.0, True), (1.0, False)):
         kernel = Kernel()
-        fs = mount(meta, entry_ttl_s=ttl_s)
+        fs = mount(meta, entry_ttl_s=ttl_s, attr_ttl_s=ttl_s)
         fs.attach_kernel(kernel)
         ino = await make(fs, ROOT, b"%d" % ttl_s)
         meta.reset("lost")
@@ -67,7 +67,7 @@ async def test_after_a_reset_the_kernel_asks_again_for_what_it_would_keep_for_lo
         meta.reset("reconnected")
         await fs.cache.settled()
         assert ((ino, False) in kernel.inodes) is told
-        assert ((ROOT, b"%d" % ttl_s) in kernel.entries) is told
+        assert not kernel.entries, "an old kernel would drop the names, and the mounts on them"
 
 
 async def test_a_mount_that_is_back_shows_no_name_or_attribute_from_before(meta: LocalMeta) -> None:
@@ -76,9 +76,9 @@ async def test_a_mount_that_is_back_shows_no_name_or_attribute_from_before(meta:
     fs = mount(meta, entry_ttl_s=1.0, attr_ttl_s=1.0)
     fs.attach_kernel(kernel)
     meta.reset("lost")
-    assert kernel.epochs == 1
+    assert kernel.expiries == 1
     meta.reset("reconnected")
-    assert kernel.epochs == 2
+    assert kernel.expiries == 2
 
 
 async def test_an_open_renews_the_size_that_the_kernel_uses(meta: LocalMeta) -> None:

@@ -10,6 +10,7 @@ from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, data_path
 
 from keelfs.client.filesystem import FileSystem
+from keelfs.client.operations import FATTR_SIZE
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -33,3 +34,28 @@ async def test_pages_are_dropped_again_after_a_read_that_a_reconnect_has_overtak
     kernel.inodes.clear()
     fs.cache.forget_all()
     assert (ino, True) in kernel.inodes
+
+
+async def test_a_second_open_keeps_no_pages_that_the_first_has_yet_to_drop() -> None:
+    """The kernel drops them in the first caller's thread, which may run later than the second."""
+    meta = LocalMeta()
+    meta.populate(ROOT, [b"f"])
+    fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
+    fs.attach_kernel(Kernel())
+    first, second = [await fs.io.open(ino, os.O_RDONLY, USER) for _ in range(2)]
+    assert (first.keep_cache, second.keep_cache) == (False, False)
+    fs.io.read(ino, first.fh, 0, 4096)
+    assert (await fs.io.open(ino, os.O_RDONLY, USER)).keep_cache
+
+
+async def test_the_kernel_learns_the_size_that_a_changed_file_had() -> None:
+    """Only then does it check that a short read has shortened the file (fuseclient/kernel/file_ends.py)."""
+    meta, kernel = LocalMeta(), Kernel()
+    meta.populate(ROOT, [b"f"])
+    fs, ino = FileSystem(meta, data_path(meta)), meta.path(b"f").ino
+    fs.attach_kernel(kernel)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=3000))
+    await fs.io.open(ino, os.O_RDONLY, USER)
+    meta.foreign(setattr=pb.SetAttr(ino=ino, valid=FATTR_SIZE, size=100))
+    fs.cache.forget_all()
+    assert kernel.old_sizes == [(ino, 3000)] * 2

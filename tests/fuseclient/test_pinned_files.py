@@ -92,14 +92,3 @@ async def test_a_removed_file_is_not_pinned(fs: FileSystem) -> None:
     ino = (await epoch(fs))[0]
     await fs.names.unlink(ROOT, b"0", OWNER)
     assert ino not in fs.cache.attrs.pinned
-
-
-async def test_an_old_kernel_drops_them_after_missed_notifications(fs: FileSystem, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before Linux 6.16, a name that the mount does not invalidate stays for all of `--entry-cache`."""
-    monkeypatch.setattr(Kernel, "look_up_again", lambda _: False)
-    monkeypatch.setattr(fs.cache, "_expires_soon", False)
-    fs.attach_kernel(kernel := Kernel())
-    fs.cache.forget_all()
-    fs.cache.reconnected()
-    await fs.cache.settled()
-    assert set(kernel.entries) == {(ROOT, name) for name in NAMES}

@@ -325,7 +325,7 @@ def test_a_listing() -> None:
 def test_a_listing_with_attributes_references_only_real_entries() -> None:
     listing = REPLIES.directory_plus(ITEMS, 4096)
     assert [entry[0] for entry in unpack_listing(listing.body, 128)] == [0, 0, 10, 0, 12]
-    assert listing.referenced == [10, 12]
+    assert [one.ino for _, one in listing.referenced] == [10, 12]
     assert listing.body[2 * 160 :][:128] == REPLIES.entry(7, 10, attr(10))[16:]
 
 
@@ -340,7 +340,7 @@ def test_a_listing_takes_as_many_entries_as_fit(size: int) -> None:
         if len(taken) < len(ITEMS):
             name = ITEMS[len(taken)].name
             assert len(body) + head + 24 + (len(name) + 7) // 8 * 8 > size
-    assert plus.referenced == [i.ino for i in ITEMS[2 : len(unpack_listing(plus.body, 128))] if i.attr]
+    assert [one.ino for _, one in plus.referenced] == [i.ino for i in ITEMS[2 : len(unpack_listing(plus.body, 128))] if i.attr]
 
 
 @pytest.mark.parametrize(

@@ -235,7 +235,9 @@ async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pyt
     assert kernel.driver.stats()["in_flight"] == 1, "a signal that does not kill changes nothing"
     dying.add(4242)
     reply = await kernel.reply()  # found by looking again
-    assert protocol.OUT_HEADER.unpack(reply) == (16, -errno.EINTR, unique)
+    assert protocol.OUT_HEADER.unpack(reply) == (16, -errno.ENOMEM, unique), (
+        "after any other error, an older kernel drops the name"
+    )
     kernel.toy.unhang()
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert kernel.driver.stats()["in_flight"] == 0

@@ -24,7 +24,6 @@ from live_mount import LiveMount
 from keelfs.client.operations import OPEN_KILL_PRIV
 from keelfs.fuseclient.kernel.mount import read_ahead_kib
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
-from keelfs.fuseclient.kernel.notify import ENTRIES_MAX, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from tests.kernel_caches import forget_inodes
 from tests.waiting import wait_for
@@ -248,28 +247,6 @@ def test_a_large_listing_is_whole_and_brings_attributes(live: Callable[..., Live
     assert looked_up == 0 if not adaptive else looked_up < 1000, "stat after readdirplus should ask nothing"
 
 
-def test_lifetimes_follow_the_lease_except_for_the_attributes_of_directories(live: Callable[..., LiveMount]) -> None:
-    mnt = live(ttl_s=1e-9)
-    if not mnt.driver.agreed.has_epoch:
-        pytest.skip("needs Linux 6.16")
-    mnt.toy.lease_s = 3600
-    (mnt.path / "long").touch()
-    mnt.toy.lease_s = 0
-    (mnt.path / "short").touch()
-
-    def asks(name: str) -> bool:
-        before = mnt.stats()["lookup"]
-        (mnt.path / name).stat()
-        return mnt.stats()["lookup"] > before
-
-    wait_for(lambda: asks("short"), "the name to expire")
-    mnt.toy.lease_s = 3600
-    assert not asks("long")
-    mnt.path.stat()
-    before = mnt.stats()["getattr"]
-    wait_for(lambda: mnt.path.stat() and mnt.stats()["getattr"] > before + 1, "the root's attributes to expire")
-
-
 def test_forget_accounting_reaches_zero(live: Callable[..., LiveMount]) -> None:
     mnt = live(ttl_s=60)
     for k in range(300):
@@ -314,7 +291,7 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
     wait_for(lambda: mnt.stats()["notifications_sent"] > sent, "the notification")
     assert file.read_bytes() == b"newer"
 
-    # a name that goes, and one that comes (and is known not to exist)
+    # a name that goes, and one that comes
     assert os.listdir(mnt.path) == ["file"]
     assert not (mnt.path / "other").exists()
     root = mnt.toy.nodes[mnt.toy.root]
@@ -324,7 +301,7 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
 
     mnt.on_loop(swap)
     assert file.exists()
-    assert not (mnt.path / "other").exists()
+    assert (mnt.path / "other").exists(), "the kernel should not cache that a name is missing"
     seen = mnt.stats()["notifications_sent"]
 
     def tell() -> None:
@@ -332,7 +309,7 @@ def test_what_others_change_is_seen_when_the_kernel_is_told(live: Callable[..., 
         kernel.invalidate_entry(mnt.toy.root, b"other")
 
     mnt.on_loop(tell)
-    wait_for(lambda: mnt.stats()["notifications_sent"] >= seen + 3, "the notifications")
+    wait_for(lambda: mnt.stats()["notifications_sent"] >= seen + 2, "the notifications")
     assert os.listdir(mnt.path) == ["other"]
     assert not file.exists()
     assert (mnt.path / "other").read_bytes() == b"newer"
@@ -346,32 +323,7 @@ def test_invalidations_of_inodes_unknown_to_the_kernel_are_not_sent(mnt: LiveMou
         mnt.on_loop(lambda: kernel.invalidate_entry(424242, b"x"))
     mnt.on_loop(lambda: kernel.invalidate_entry(mnt.toy.root, b"no such name"))
     wait_for(lambda: mnt.stats()["notifications_sent"] == 1, "the root's listing was invalidated")
-    wait_for(lambda: mnt.stats()["notifications_unknown"] == 1, "the name was not in the cache")
-
-
-def test_when_names_overflow_the_kernel_looks_every_name_up_anew(live: Callable[..., LiveMount]) -> None:
-    mnt = live(ttl_s=3600)
-    file = mnt.path / "file"
-    file.touch()
-    assert mnt.driver is not None
-    assert mnt.driver.agreed is not None
-    if mnt.driver.agreed.minor < 44:
-        pytest.skip("needs FUSE 7.44 (Linux 6.16)")
-    lookups = mnt.stats()["lookup"]
-    file.stat()
-    assert mnt.stats()["lookup"] == lookups
-    notifier = mnt.toy.kernel
-    assert isinstance(notifier, KernelNotifier)
-
-    def overflow() -> None:
-        with notifier.names.wake:  # the thread takes none before all are queued
-            for k in range(ENTRIES_MAX + 1):
-                notifier.invalidate_entry(mnt.toy.root, b"%d" % k)
-
-    mnt.on_loop(overflow)
-    wait_for(lambda: not notifier.names.busy, "the epoch to be told")
-    file.stat()
-    assert mnt.stats()["lookup"] == lookups + 1
+    assert mnt.stats()["notifications_unknown"] == 0
 
 
 def test_an_invalidation_while_the_directory_is_locked_blocks_no_request(mnt: LiveMount) -> None:

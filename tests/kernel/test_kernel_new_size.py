@@ -8,6 +8,7 @@ contents, and access to a map made right after an open ended in SIGBUS, because 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import inspect
 import mmap
 import os
@@ -20,6 +21,7 @@ from pathlib import Path
 import pytest
 from live_mount import DEADLINE_S, LiveMount
 
+from keelfs.fuseclient.kernel import file_ends
 from keelfs.fuseclient.kernel.notify import inval_inode
 from tests.waiting import let_pass, wait_for
 
@@ -49,11 +51,12 @@ def change(mnt: LiveMount, ino: int, contents: bytes) -> None:
     node = mnt.toy.nodes[ino]
 
     def arrive() -> None:
+        old_size = node.size
         node.data[:] = contents
         node.size = len(contents)
         mnt.toy.touch(node)
         assert mnt.toy.kernel is not None
-        mnt.toy.kernel.invalidate_inode(ino, data=True)
+        mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=old_size)
 
     mnt.on_loop(arrive)
 
@@ -206,3 +209,45 @@ def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: Li
         change(mnt, max(mnt.toy.nodes), NEW)
     with open(opened.result(), "rb", buffering=0) as reader:
         assert reader.read(100) == NEW
+
+
+def pread(fd: int, size: int, offset: int) -> bytes | int:
+    """The bytes, or the errno. Unlike os.pread, the C function does not hide EINTR."""
+    buffer = ctypes.create_string_buffer(size)
+    count = ctypes.CDLL(None, use_errno=True).pread(fd, buffer, ctypes.c_size_t(size), ctypes.c_long(offset))
+    return buffer.raw[:count] if count >= 0 else ctypes.get_errno()
+
+
+@pytest.mark.parametrize("overtaker", ["contents", "attributes"])
+@pytest.mark.parametrize(("old_size", "size"), [(3000, 100), (3000, 0), (50_000, 10_000)])
+def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end(
+    mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtaker: str, old_size: int, size: int
+) -> None:
+    """The kernel ignores the end in a short read if an invalidation has overtaken it, also in the repetition of that read."""
+    monkeypatch.setattr(file_ends, "HOLD_S", DEADLINE_S / 4)
+    ino, read = file.stat().st_ino, mnt.toy.read
+
+    def overtaken(*arguments: int) -> object:
+        mnt.toy.kernel.invalidate_inode(ino, data=overtaker == "contents", old_size=size)
+        return read(*arguments)
+
+    change(mnt, ino, b"x" * old_size)
+    with open(file, "rb", buffering=0) as reader:
+        assert reader.read() == b"x" * old_size
+        change(mnt, ino, b"y" * size)
+        acknowledge(mnt, ino)
+        mnt.toy.read = overtaken
+        assert pread(reader.fileno(), old_size, 0) == b"y" * size
+    acknowledge(mnt, ino)
+
+
+def test_a_file_that_grows_during_a_read_is_not_read_twice(mnt: LiveMount, file: Path) -> None:
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader:
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        with stalled(mnt, "read", lambda: pread(reader.fileno(), 2, 0)) as first:
+            mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=len(NEW)))
+            assert not mnt.toy.kernel.ends.is_held(ino)
+        assert first.result() == NEW[:2]
+        assert not mnt.toy.kernel.ends.is_held(ino)

@@ -2,40 +2,50 @@
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import socket
 import struct
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
-from keelfs.fuseclient.kernel import notify
-from keelfs.fuseclient.kernel.negotiation import Negotiated
-from keelfs.fuseclient.kernel.notify import KernelNotifier
-from keelfs.fuseclient.kernel.protocol import InitFlag
+from keelfs.client.attr import Attr
+from keelfs.fuseclient.kernel import dentries, notify
+from keelfs.fuseclient.kernel.dentries import Dentries
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
+from keelfs.protos.attr_layout import ATTR
+from keelfs.protos.lease_times import CACHED_S
 from tests.waiting import wait_for
 
-NEW = Negotiated(45, int(InitFlag.HAS_EXPIRE_ONLY), 1 << 20)
-OLD = Negotiated(31, 0, 1 << 20)
+
+def attr(ino: int) -> Attr:
+    return Attr(struct.pack("<Q", ino).ljust(ATTR.size, b"\0"))
 
 
 def test_messages() -> None:
     assert notify.inval_inode(9, data=True) == struct.pack("<IiQQqq", 40, 2, 0, 9, 0, 0)
     assert notify.inval_inode(9, data=False) == struct.pack("<IiQQqq", 40, 2, 0, 9, -1, 0)
     assert notify.inval_entry(9, b"name", 1) == struct.pack("<IiQQII", 37, 3, 0, 9, 4, 1) + b"name\0"
-    assert notify.inc_epoch() == struct.pack("<IiQ", 16, 8, 0)
 
 
 class Listener:
-    def __init__(self, entries_max: int = 1000) -> None:
+    """The kernel has the inodes below 1000, and 77 is the root. It has just got the names `a` and `b` in 9 and 77."""
+
+    def __init__(self, *, tracks_names: bool = True) -> None:
         self.ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self.ours.settimeout(5)
+        self.now_s = 0.0
+        self.nodes = NodeTable(77)
+        self.nodes.add_all(range(2, 1000))
+        self.dentries = Dentries(self.nodes, lambda: self.now_s)
+        for directory in (9, 77):
+            self.dentries.add(directory, [(b"a", attr(20)), (b"b", attr(21))], 1.0)
         with theirs:
-            self.notifier = KernelNotifier(
-                theirs.fileno(),
-                knows=lambda ino: ino < 1000,
-                nodeid=lambda ino: 1 if ino == 77 else ino,
-                entries_max=entries_max,
-            )
+            self.channel = DeviceChannel(theirs.fileno())
+        self.notifier = KernelNotifier(self.channel, self.nodes, self.dentries if tracks_names else None)
 
     def messages(self, count: int) -> list[bytes]:
         return [self.ours.recv(4096) for _ in range(count)]
@@ -58,7 +68,7 @@ def test_queued_notifications_are_sent_once(listener: Listener) -> None:
         notifier.invalidate_entry(77, b"a")
         notifier.invalidate_inode(5000, data=True)
         notifier.invalidate_entry(5000, b"a")
-    notifier.start(NEW)
+    notifier.start(expires_names=True)
     assert set(listener.messages(4)) == {
         notify.inval_entry(1, b"a", 1),
         notify.inval_inode(9, data=True),
@@ -71,7 +81,7 @@ def test_queued_notifications_are_sent_once(listener: Listener) -> None:
 def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) -> None:
     """Else an open that is answered next is read up to the size from before."""
     notifier = listener.notifier
-    notifier.start(NEW)
+    notifier.start(expires_names=True)
     listener.ours.setblocking(False)
     notifier.invalidate_inode(9, data=False)
     assert listener.messages(1) == [notify.inval_inode(9, data=False)]
@@ -82,48 +92,103 @@ def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) ->
 
 
 def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
+    listener.notifier.start(expires_names=False)
     listener.notifier.invalidate_entry(9, b"a")
-    listener.notifier.start(OLD)
     assert notify.inval_entry(9, b"a", 0) in listener.messages(2)
 
 
-def test_too_many_names_become_one_epoch() -> None:
-    listener = Listener(entries_max=3)
-    notifier = listener.notifier
-    notifier.start(NEW)
-    with notifier.names.wake:  # the thread takes none before all are queued
-        for k in range(10):
-            notifier.invalidate_entry(9, b"%d" % k)
-    assert notifier.dropped_names == 4
-    seen: set[bytes] = set()
-    while notify.inc_epoch() not in seen:
-        seen |= set(listener.messages(1))
-    notifier.close()
-    assert seen <= {notify.inc_epoch(), notify.inval_inode(9, data=True), notify.inval_inode(9, data=False)}
-    listener.ours.close()
+def test_names_are_expired_one_by_one(listener: Listener) -> None:
+    listener.dentries.add(9, [(b"without a lifetime", attr(22))], 0)
+    listener.notifier.start(expires_names=True)
+    listener.notifier.expire_names()
+    assert set(listener.messages(4)) == {notify.inval_entry(at, name, 1) for at in (9, 1) for name in (b"a", b"b")}
+    wait_for(lambda: not listener.notifier.names.busy, "the queue to drain")
+    assert listener.notifier.sent == 4
 
 
-def test_all_names_are_looked_up_again_from_the_return_of_the_call_on(listener: Listener) -> None:
-    listener.notifier.start(NEW)
-    listener.ours.setblocking(False)
-    listener.notifier.look_up_again()
-    assert listener.messages(1) == [notify.inc_epoch()]
+def test_a_name_that_the_kernel_would_look_up_needs_no_notification(listener: Listener) -> None:
+    """A notification needs the directory's lock, for which two mounts that both create files would wait in turn."""
+    listener.notifier.invalidate_entry(9, b"new")
+    listener.now_s += 60
+    listener.notifier.invalidate_entry(9, b"a")
+    listener.notifier.expire_names()
+    assert not listener.notifier.names.queued
 
 
-def test_on_an_older_kernel_the_oldest_names_are_left_to_their_lifetime() -> None:
-    listener = Listener(entries_max=3)
-    for k in range(5):
-        listener.notifier.invalidate_entry(9, b"%d" % k)
-    listener.notifier.start(OLD)
-    names = [message for message in listener.messages(4) if message != notify.inval_inode(9, data=True)]
-    assert names == [notify.inval_entry(9, b"%d" % k, 0) for k in (2, 3, 4)]
-    assert listener.notifier.dropped_names == 2
+def test_a_directory_is_contended_for_a_while_after_a_change(listener: Listener) -> None:
+    listener.notifier.invalidate_entry(9, b"new")
+    assert (listener.dentries.is_contended(9), listener.dentries.is_contended(77)) == (True, False)
+    listener.now_s += dentries.CONTENDED_S
+    assert not listener.dentries.is_contended(9)
+
+
+def test_a_rename_takes_the_lifetime_along_even_before_its_reply(listener: Listener) -> None:
+    table, old, new = listener.dentries, (9, b"a"), (10, b"c")
+    table.before_rename(old, new)
+    assert list(table.cached_names(10) or ()) == [b"c"]
+    table.renamed(old, new, exchanged=False)
+    table.renamed(new, (9, b"b"), exchanged=True)
+    assert [(table.get(*place) or [None])[0] for place in (old, new, (9, b"b"))] == [None, 21, 20]
+
+
+def test_the_table_shrinks_when_the_kernel_evicts_inodes(listener: Listener) -> None:
+    many = range(1000, 50_000)
+    listener.nodes.add_all(many)
+    listener.dentries.add(10, [(b"%d" % ino, attr(ino)) for ino in many], 3600)
+    listener.dentries.forgot(len(listener.nodes.forget((ino, 1) for ino in many)))
+    assert len(listener.dentries) == 4
+
+
+@pytest.mark.parametrize("tracks_names", [True, False])
+async def test_names_that_could_only_be_dropped_are_left_to_expire(tracks_names: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Dropping a name would detach the mounts on it. So the acknowledgement waits."""
+    waits: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        waits.append(seconds)
+
+    monkeypatch.setattr(notify, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    listener = Listener(tracks_names=tracks_names)
+    listener.notifier.start(expires_names=False)
+    listener.notifier.expire_directory(9)
+    assert not listener.notifier.names.busy
+    await listener.notifier.cleared([])
+    assert waits == [CACHED_S]
     listener.notifier.close()
     listener.ours.close()
 
 
+def test_the_queue_of_untracked_names_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(notify, "ENTRIES_MAX", 3)
+    listener = Listener(tracks_names=False)
+    for k in range(5):
+        listener.notifier.invalidate_entry(9, b"%d" % k)
+    assert len(listener.notifier.names.queued) == 3
+    listener.notifier.close()
+    listener.ours.close()
+
+
+def test_an_inode_that_the_kernel_is_about_to_get_is_invalidated_when_it_has_it(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its caller has not yet processed the answer with the old attributes."""
+    send, failures = listener.channel.send, [OSError(errno.ENOENT, "")] * 3
+
+    def late(message: bytes) -> None:
+        if failures:
+            raise failures.pop()
+        send(message)
+
+    monkeypatch.setattr(listener.channel, "send", late)
+    monkeypatch.setattr(notify, "CACHED_S", 60)
+    listener.notifier.start(expires_names=True)
+    listener.notifier.invalidate_inode(9, data=False)
+    assert listener.messages(1) == [notify.inval_inode(9, data=True)]
+
+
 def test_the_end_of_the_mount_ends_the_thread(listener: Listener) -> None:
-    listener.notifier.start(NEW)
+    listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_inode(9, data=True)
     assert listener.messages(2)
     assert listener.notifier.pages.threads
@@ -135,7 +200,7 @@ def test_the_end_of_the_mount_ends_the_thread(listener: Listener) -> None:
 
 def test_a_descriptor_of_its_own() -> None:
     listener = Listener()  # closes the one that the notifier was given
-    listener.notifier.start(NEW)
+    listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_inode(9, data=True)
     assert listener.messages(2)
     listener.notifier.close()

@@ -48,7 +48,7 @@ class ToyFilesystem:
     root = ROOT
 
     def __init__(self, *, ttl_s: float = 1.0, null_io: bool = False) -> None:
-        self.entry_ttl_s = self.attr_ttl_s = self.negative_ttl_s = ttl_s
+        self.entry_ttl_s = self.attr_ttl_s = ttl_s
         self.names = self.attributes = self.io = self.locks = self.listings = self
         self.null_io = null_io
         self.kernel: KernelCache | None = None
@@ -62,7 +62,6 @@ class ToyFilesystem:
         self.direct_io = False
         self.keep_cache = False
         self.cut_off = False
-        self.lease_s = 0.0
         self.renewal: asyncio.Future[None] | None = None
         self._hanging: list[asyncio.Future[None]] = []
 
@@ -71,9 +70,6 @@ class ToyFilesystem:
 
     def check_lease(self) -> asyncio.Future[None] | None:
         return self.renewal
-
-    def lease_left_s(self) -> float:
-        return self.lease_s
 
     def is_cut_off(self) -> bool:
         return self.cut_off

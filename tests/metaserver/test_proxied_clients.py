@@ -252,6 +252,24 @@ async def test_a_lease_that_is_needed_does_not_rest(site: Site, monkeypatch) -> 
         assert (meta.check_lease(), meta.connected) == (None, False)
 
 
+async def test_a_file_that_is_opened_after_a_rest_loses_its_pages_when_the_lease_lapses(site: Site, monkeypatch) -> None:
+    """A mapping sends no request, so only the timer can end it. That timer must not sleep on for the rest."""
+    monkeypatch.setattr(receiver, "_REST_S", 1000)
+    monkeypatch.setattr(receiver, "_RESTS_PER_TTL", 1e-3)
+    async with resting(site, monkeypatch) as (meta, asked):
+        resets: list[str] = []
+        meta.events.reset.subscribe(resets.append)
+        meta.receiver._tick()  # noqa: SLF001  # begins the rest
+        opening = asyncio.ensure_future(meta.check_lease())
+        await until(lambda: asked, "the renewal")
+        asked[0]()
+        await opening
+        meta.events.needs_lease.subscribe(lambda: True)
+        later_s = receiver.lease_time() + TRUSTED_S
+        monkeypatch.setattr(receiver, "lease_time", lambda: later_s)
+        await until(lambda: resets, "the caches to be dropped")
+
+
 async def test_a_proxy_passes_on_reports_with_news_and_few_others(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(proxied_session, "_REPORTS_PER_S", math.inf)
     monkeypatch.setattr(proxied_session, "_IDLE_REPORTS_PER_S", 1e-6)

@@ -136,10 +136,6 @@ class DirCache:
         """All directories of which something is cached."""
         return [*{*self._dirs, *self._windows}]
 
-    def names(self) -> list[tuple[int, list[bytes]]]:
-        """All cached names, by directory."""
-        return [(found.ino, list(found.names)) for found in self._dirs.values() if found.names]
-
     def places(self) -> Iterator[Place]:
         """Former names, and then the cached ones. The cache may change during the iteration."""
         yield from (*self._in_use, *self._removed)

@@ -59,7 +59,6 @@ from keelfs.protos import meta_pb2 as pb
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _DOUBTED_MAX: Final = 1000
-_REFRESHES_MAX: Final = 3  # of one read; the file may change all the time
 _SMALL_BYTES: Final = 1 << 20  # the largest file whose commit can carry its data
 _SYSTEM: Final = Caller(0, 0, 0)
 
@@ -263,7 +262,8 @@ class FileIo:
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino, version = file.ino, attr.data_version
-        keep = self._cache.pages.get(ino) == version
+        # An earlier open may have been told to drop old pages. The kernel has surely done so only when it reads.
+        keep = self._cache.pages.get(ino) == version and (file.opens == 1 or file.paged)
         if not keep:
             self._cache.pages.put(ino, version)
         if not flags & os.O_ACCMODE and self._cache.kernel is not None:
@@ -302,6 +302,8 @@ class FileIo:
                 self._drop(file)
 
     def _drop(self, file: OpenFile) -> None:
+        if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
+            self._cache.misplaced(file.ino)
         del self._files[file.ino]
         self._late.remove(file)
         self._reservation.clean(file.ino)
@@ -358,7 +360,7 @@ class FileIo:
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
-        if file is None or file.stale or file.shrunk or (offset and offset > file.data.size):
+        if file is None or file.stale:
             return self._read(ino, fh, offset, size)
         if file.unread:
             self._first_read(file)
@@ -375,32 +377,12 @@ class FileIo:
         self._times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
-        """The kernel learns from a short read that another mount has shortened the file. It ignores that read if its own
-        attributes have changed since the request, and then gives programs zeros up to the size that it knows. So such a
-        read fails, once: the kernel's first try is a read-ahead, but a second error would reach the program."""
-        kernel = self._cache.kernel
-        is_overtaken = None if kernel is None else kernel.watch(ino)
         file = await self._current(ino, fh)
         if file.unread:
             self._first_read(file)
         file.paged = True
-        if offset > file.data.size:
-            # This answer sets the kernel's size to `offset`. So it must not overtake the read that has the real end.
-            await asyncio.sleep(0)
-            async with file.at_end:
-                return await _contents(file, offset, size)
-        if not file.shrunk or offset + size <= file.data.size or flags_of(fh) & os.O_DIRECT:
-            return await _contents(file, offset, size)
-        async with file.at_end:
-            pieces = await _contents(file, offset, size)
-        if file.shrunk:
-            file.shrunk = False
-            if is_overtaken is not None and is_overtaken():
-                for _ in range(_REFRESHES_MAX):  # do the waiting now: a reconnect would overtake the repetition, too
-                    if file.stale:
-                        await _contents(await self._current(ino, fh), offset, size)
-                raise FsError(errno.EINTR)
-        return pieces
+        found = file.data.read(offset, size)
+        return await found if isinstance(found, Awaitable) else found
 
     async def _current(self, ino: int, fh: int) -> OpenFile:
         """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
@@ -418,7 +400,6 @@ class FileIo:
         response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
         self._cache.learn(response.attr, tick)
         file.stale = not self._attrs.fresh(file.ino, tick)
-        file.pages_dropped = False  # also if it is still stale, because the caller now fills pages
 
     # writing
 
@@ -443,9 +424,18 @@ class FileIo:
                 or (self._reservation.limited and not self._reservation.take(file, place, count))
             )
             if not is_slow:
-                waiting = self._put(handle, offset, data, kill_priv)
+                try:
+                    waiting = self._put(handle, offset, data, kill_priv)
+                except FsError:
+                    self._refused(ino, fh, offset, count)
+                    raise
                 return count if waiting is None else _counted(waiting, count)
         return self._write_slowly(ino, fh, offset, bytes(data), kill_priv)
+
+    def _refused(self, ino: int, fh: int, offset: int, length: int) -> None:
+        """Drop the pages of a refused write, or of its refused end. The kernel has already copied the data into them."""
+        if self._cache.kernel is not None and not _is_direct(flags_of(fh)):
+            self._cache.kernel.drop_written(ino, offset, length)
 
     def _can_refresh(self, handle: Handle) -> bool:
         """Whether a write has to wait for the file's new attributes. While the service is unreachable, only appends wait: a
@@ -464,27 +454,35 @@ class FileIo:
         return waiting
 
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
-        handle = self._handles.files.get(fh) or await self.handle(ino, fh)
+        count = 0
+        try:
+            handle = self._handles.files.get(fh) or await self.handle(ino, fh)
+            count, waiting = await self._accept(handle, fh, offset, data, kill_priv)
+        finally:
+            if count < len(data):
+                self._refused(ino, fh, offset + count, len(data) - count)
+        if waiting is not None:
+            await waiting
+        return await self._finish_write(handle, fh, count)
+
+    async def _accept(
+        self, handle: Handle, fh: int, offset: int, data: bytes, kill_priv: bool
+    ) -> tuple[int, Awaitable[None] | None]:
+        """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for."""
         if handle.fenced:
-            self._cache.misplaced(ino)
             raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
-        file = await self._current(ino, fh)
+        file = await self._current(handle.file.ino, fh)
         if file.fixed & IMMUTABLE_FL:
-            self._cache.misplaced(ino)
             raise FsError(errno.EPERM)
         count = len(data)
         async with file.exclusive:
             if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
-                self._cache.misplaced(ino)
                 raise self.terms.wrong_mode()
             if file.data.mixes(_place(handle, offset), count, handle.append):
                 await self.store(file)
             if self._reservation.limited and count:
                 count = await self._reservation.claim(file, _place(handle, offset), count)
-            waiting = self._put(handle, offset, memoryview(data)[:count], kill_priv)
-        if waiting is not None:
-            await waiting
-        return await self._finish_write(handle, fh, count)
+            return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
     async def written_before(self, ino: int, fh: int, count: int) -> int:
         """Complete a write whose data another process has taken."""
@@ -705,11 +703,6 @@ def _is_direct(flags: int) -> bool:
 def _place(handle: Handle, offset: int) -> int:
     """The offset of a write. For an append it is the end of the file as this mount knows it, maybe newer than the kernel's."""
     return handle.file.data.append_at if handle.append else offset
-
-
-async def _contents(file: OpenFile, offset: int, size: int) -> Sequence[Buffer]:
-    found = file.data.read(offset, size)
-    return await found if isinstance(found, Awaitable) else found
 
 
 async def _counted(waiting: Awaitable[None], count: int) -> int:

@@ -138,7 +138,7 @@ class Listings:
                 return self._drop_and_read(handle, cookie, plus)
             if not cookie and (attr := self._attrs.get(ino)) is not None:
                 handle.fills.version = attr.version
-                handle.fills.until_s = self._clock() + self._entry_ttl_s + int(self._meta.lease_left_s())
+                handle.fills.until_s = self._clock() + self._entry_ttl_s
         if not cookie and self._times.counted:
             self._times.note_if_due(ino)
         directory = handle.window or self._dirs.at(ino)

@@ -14,7 +14,7 @@ from keelfs.base import eager
 from keelfs.base.bounded import Recent
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.attr import Attr, data_version_of, is_named, parse, version_of
+from keelfs.client.attr import Attr, data_version_of, is_named, parse, size_of, type_of, version_of
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import HUGE, DirCache
@@ -26,6 +26,7 @@ from keelfs.client.files.open_files import Handles, OpenFile
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.repeated_lookups import RepeatedLookups
 from keelfs.client.operations import KernelCache
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.objects.slices import ChunkMap
 from keelfs.protos import meta_pb2 as pb
@@ -57,7 +58,7 @@ class MetadataCache:
         kernel_ttl_s: float = 0.0,
         hold_after_s: float = HOLD_AFTER_S,
     ) -> None:
-        """`kernel_ttl_s`: how long the kernel caches names and attributes that are not invalidated."""
+        """`kernel_ttl_s`: how long the kernel caches attributes that are not invalidated."""
         self.meta = meta
         meta.events.notification.subscribe(self.notified)
         meta.events.in_effect.subscribe(self.in_effect)
@@ -79,11 +80,9 @@ class MetadataCache:
         self.repeated_lookups = RepeatedLookups(meta.release)
         #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
-        self._kernel_ttl_s = kernel_ttl_s
-        self._names_expire_s = 0.0  # by the loop's clock, for kernels that cannot drop all names at once
         self._expires_soon = kernel_ttl_s <= _SOON_S
         self._reset_s = -_SOON_S  # when notifications were last missed, by the loop's clock
-        self._doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]] = []  # what the kernel cached before a reset
+        self._doubted: set[int] = set()  # the inodes that the kernel cached before a reset
         self._tasks = BackgroundTasks()
         data.on_commit = self.committed
         self.reservation = reservation or QuotaReservation(meta)
@@ -107,7 +106,7 @@ class MetadataCache:
             if file is not None:
                 file.refresh(newest)
                 if self.attrs.fresh(ino, tick):
-                    file.stale = file.pages_dropped = False
+                    file.stale = False
         return newest
 
     def learn_map(self, attr: Attr, first: ChunkMap, tick: int) -> None:
@@ -142,10 +141,10 @@ class MetadataCache:
             self._wrote(ino, attr)
 
     def misplaced(self, ino: int) -> None:
-        """The kernel has cached appended data at a wrong offset, or the data of a write that is refused."""
+        """Drop the kernel's pages of a file: it has cached appended data at a wrong offset, or data that is discarded."""
         self.pages.drop(ino)
         if self.kernel is not None:
-            self.kernel.invalidate_inode(ino, data=True)
+            self.kernel.invalidate_inode(ino, data=True, old_size=self._shown_size(ino))
 
     def resized(self, attr: Attr) -> None:
         """This mount changed the size or a range. The kernel has already dropped the pages concerned."""
@@ -201,9 +200,7 @@ class MetadataCache:
         if self.kernel is None:
             return None
         inodes = {one.inval_inode.ino or one.inval_entry.parent for one in notifications}
-        cleared = self.kernel.cleared([ino for ino in inodes if ino])
-        left_s = self._names_expire_s - asyncio.get_running_loop().time()
-        return _after(left_s, cleared) if left_s > 0 else cleared
+        return self.kernel.cleared([ino for ino in inodes if ino])
 
     def holds_follow(self, notifications: Sequence[pb.Notification]) -> bool:
         """Whether these invalidations concern an open file that the service does not hold yet."""
@@ -211,12 +208,13 @@ class MetadataCache:
         return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
 
     def _leased_elsewhere(self, ino: int) -> None:
-        """Another mount will change the directory without further notice. The kernel may have cached any name as missing."""
+        """Another mount will change the directory without further notice."""
         self.dirs.forget(ino)
-        if self.kernel is not None and not self.kernel.look_up_again():
-            self._names_expire_s = asyncio.get_running_loop().time() + self._kernel_ttl_s
+        if self.kernel is not None:
+            self.kernel.expire_directory(ino)
 
     def _changed(self, ino: int, data: bool) -> None:
+        old_size = self._shown_size(ino) if data else 0
         self.attrs.drop(ino)
         self.xattrs.drop(ino)
         self.opens.drop(ino)
@@ -226,7 +224,13 @@ class MetadataCache:
         if data:
             self.pages.drop(ino)
         if self.kernel is not None:
-            self.kernel.invalidate_inode(ino, data=data)
+            self.kernel.invalidate_inode(ino, data=data, old_size=old_size)
+
+    def _shown_size(self, ino: int) -> int:
+        """The largest size that the kernel may have got for a file since its last change; 0 if it has got none."""
+        attr, file = self.attrs.get(ino), self.files.get(ino)
+        size = size_of(attr) if attr is not None and type_of(attr) != DIRECTORY_TYPE else 0
+        return size if file is None else max(size, size_of(file.attr), 0 if file.used is None else file.used.size)
 
     def _snapshot_deleted(self, slot: int) -> None:
         """A later snapshot may get the same inode numbers. Cached contents are checked by their version."""
@@ -238,16 +242,15 @@ class MetadataCache:
             self.dirs.forget(ino)
         self.xattrs.clear()
         if self.kernel is not None:
-            self.kernel.look_up_again()
+            self.kernel.expire_names()
 
     def forget_all(self) -> None:
         """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""
         self._reset_s = asyncio.get_running_loop().time()
         if self.kernel is not None:
-            pinned = {} if self.kernel.look_up_again() else self.dirs.pinned  # what it has cached could outlast the lease
+            self.kernel.expire_names()
             if not self._expires_soon:
-                names = self.dirs.names() + [(ino, list(found)) for ino, found in pinned.items()]
-                self._doubted.append((self.attrs.inodes(), names))
+                self._doubted.update(self.attrs.inodes())
             for ino in {handle.ino for handle in self.handles.dirs.values() if handle.fills is not None}:
                 self.kernel.invalidate_inode(ino, data=True)  # rewinddir(3) sends no request
         self.attrs.clear()
@@ -257,9 +260,7 @@ class MetadataCache:
         for file in self.files.values():
             file.stale = True
             if self.kernel is not None:
-                # A second drop would wait behind a pending read, and then disturb its repetition (FileIo._read).
-                self.kernel.invalidate_inode(file.ino, data=not file.pages_dropped)
-                file.pages_dropped = True
+                self.kernel.invalidate_inode(file.ino, data=True, old_size=self._shown_size(file.ino))
 
     def kernel_is_behind(self) -> bool:
         """Whether the kernel may still have an outdated name in its cache."""
@@ -268,9 +269,8 @@ class MetadataCache:
         return self.kernel.settled() is not None or asyncio.get_running_loop().time() - self._reset_s < _SOON_S
 
     def reconnected(self) -> None:
-        """The service answers again: invalidate what the kernel cached before the reset, one by one for kernels that cannot
-        look up all names again. Their negative entries stay until they expire."""
-        doubted, self._doubted = self._doubted, []
+        """The service answers again: invalidate the attributes that the kernel cached before the reset."""
+        doubted, self._doubted = list(self._doubted), set()
         if self.kernel is not None:
             # The root was answered from memory. A program reaches its working directory without a lookup.
             for ino in {self.root, *self.attrs.former.keys()}:
@@ -278,20 +278,12 @@ class MetadataCache:
         if self.kernel is not None and doubted:
             self.run_in_background(self._expire(self.kernel, doubted), "invalidating the kernel's cache")
 
-    async def _expire(self, kernel: KernelCache, doubted: list[tuple[list[int], list[tuple[int, list[bytes]]]]]) -> None:
-        """Invalidate in pieces: there may be many entries, and other work must not wait for all of them."""
-        for inodes, directories in doubted:
-            for at in range(0, len(inodes), _PIECE):
-                for ino in inodes[at : at + _PIECE]:
-                    kernel.invalidate_inode(ino, data=False)
-                await asyncio.sleep(0)
-            for parent, names in directories:
-                for at in range(0, len(names), _PIECE):
-                    for name in names[at : at + _PIECE]:
-                        kernel.invalidate_entry(parent, name)
-                    settled = kernel.settled()
-                    if settled is not None:
-                        await settled
+    async def _expire(self, kernel: KernelCache, inodes: list[int]) -> None:
+        """Invalidate in pieces: there may be many inodes, and other work must not wait for all of them."""
+        for at in range(0, len(inodes), _PIECE):
+            for ino in inodes[at : at + _PIECE]:
+                kernel.invalidate_inode(ino, data=False)
+            await asyncio.sleep(0)
 
     # background work
 
@@ -320,7 +312,3 @@ class MetadataCache:
                     task.cancel()
                 await asyncio.wait(left)
                 return
-
-
-async def _after(seconds: float, then: Awaitable[None] | None) -> None:
-    await asyncio.gather(asyncio.sleep(seconds), *filter(None, [then]))

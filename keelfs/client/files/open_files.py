@@ -1,7 +1,7 @@
 """Open files and directories, and the handle numbers by which the kernel identifies them.
 
 A mount has one OpenFile per inode, which also orders the operations on it. It lives from the first open to the last release,
-and until its written data has been stored in the background. Reads wait only for `at_end`. Writes, flushes and truncations wait
+and until its written data has been stored in the background. Reads never wait for it. Writes, flushes and truncations wait
 only while a truncation (or the start of a new session) holds the `exclusive` lock.
 
 A handle can be rebuilt from its number and the inode, so that another process can take over a live mount. The low byte of the
@@ -40,8 +40,6 @@ class OpenFile:
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
     paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
-    pages_dropped: bool = False  # after a lost connection, and nothing was read since
-    shrunk: bool = False  # another client made it shorter, and no read has reached the new end yet
     fixed: int = 0  # its immutable and append-only flags
     unread: bool = False  # the next read counts for the access time
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
@@ -50,7 +48,6 @@ class OpenFile:
     losses: int = 0  # how often writes could not be stored
     suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
-    _at_end: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 
     @property
@@ -79,21 +76,12 @@ class OpenFile:
         return self._turn
 
     @property
-    def at_end(self) -> asyncio.Lock:
-        """The lock that keeps reads at and beyond a new end in order."""
-        if self._at_end is None:
-            self._at_end = asyncio.Lock()
-        return self._at_end
-
-    @property
     def busy(self) -> bool:
         return self._turn is not None and self._turn.locked()
 
     def refresh(self, attr: Attr) -> None:
         """Apply attributes unless they are older than the known ones."""
         if attr.version >= self.version:
-            if self.stale and size_of(attr) < (size_of(self.attr) if self.used is None or self.used.dirty else self.used.size):
-                self.shrunk = True
             if self.first_map is not None and data_version_of(attr) != data_version_of(self.attr):
                 self.first_map = None
             self.attr, self.version = attr, attr.version

@@ -110,9 +110,12 @@ class Reopening:
         return is_useless
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
+        """Discard the file's written data, also in the kernel, and go on from these attributes."""
+        self._cache.misplaced(file.ino)
         if (closing := file.data.close()) is not None:
             await closing
         if self.aside_files is not None:
             self.aside_files.meta.session.make_unconditional(file.ino)
+        self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
         file.used = self._cache.data.file(attr)
         file.attr, file.version = attr, version_of(attr)

@@ -65,8 +65,8 @@ class Junctions:
         first = top.operations
         self.volumes = AttachedVolumes(top, start, log)
         self.root, self.acl = first.root, first.acl
-        self.entry_ttl_s, self.attr_ttl_s, self.negative_ttl_s = first.entry_ttl_s, first.attr_ttl_s, first.negative_ttl_s
-        self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
+        self.entry_ttl_s, self.attr_ttl_s = first.entry_ttl_s, first.attr_ttl_s
+        self.check_lease = first.check_lease
         self._top = top
         self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
         self._moves: Recent[int, tuple[Volume, Volume]] = Recent(_MOVERS_MAX)  # by thread: from where to where
@@ -96,7 +96,6 @@ class Junctions:
         calls |= {name: partial(self._remove, name) for name in ("unlink", "rmdir")}
         own = ("lookup", "getxattr", "release", "opendir", "readdir", "releasedir")
         self._use(calls | {name: getattr(self, f"_{name}") for name in own})
-        self.lease_left_s = lambda: 0.0  # a driver does not know for which volume it asks
         self._is_routing = True
 
     # before the first junction

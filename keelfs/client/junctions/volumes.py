@@ -298,6 +298,8 @@ class AttachedVolumes:
         assert client.close is not None
         client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
         try:
+            if (cleared := client.files.cache.in_effect(())) is not None:
+                await cleared
             await client.close()
         finally:
             self.has_lost |= client.files.has_lost
@@ -352,17 +354,20 @@ class VolumeKernel:
     def __init__(self, volumes: AttachedVolumes, kernel: KernelCache, volume: Volume) -> None:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
 
-    def invalidate_inode(self, ino: int, *, data: bool) -> None:
-        self._kernel.invalidate_inode(self._volume.shown(ino), data=data)
+    def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
+        self._kernel.invalidate_inode(self._volume.shown(ino), data=data, old_size=old_size)
 
-    def watch(self, ino: int) -> Callable[[], bool]:
-        return self._kernel.watch(self._volume.shown(ino))
+    def drop_written(self, ino: int, offset: int, length: int) -> None:
+        self._kernel.drop_written(self._volume.shown(ino), offset, length)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         self._kernel.invalidate_entry(self._volume.shown(parent), name)
 
-    def look_up_again(self) -> bool:
-        return self._kernel.look_up_again()
+    def expire_directory(self, ino: int) -> None:
+        self._kernel.expire_directory(self._volume.shown(ino))
+
+    def expire_names(self) -> None:
+        self._kernel.expire_names()
 
     def allow_caching(self, allowed: bool) -> None:
         self._volumes.allow_caching(self._volume, allowed=allowed)

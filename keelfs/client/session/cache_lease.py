@@ -57,11 +57,6 @@ class CacheLease:
         """The stream has delivered an answer, which may be cached."""
         self.lapses_s = self._until_s
 
-    def left_s(self) -> float:
-        """For how long the caches may still be used. 0 without renewals: then nothing says how long the leader would wait."""
-        left_s = self._until_s - lease_time()
-        return left_s if 0 < left_s < math.inf else 0.0
-
     def ask(self, now_s: float) -> bool:
         """Whether the caller must send a renewal now. At most one is under way."""
         if self.overdue_s(now_s) < 0:

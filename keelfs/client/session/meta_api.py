@@ -53,9 +53,6 @@ class MetaApi(Protocol):
         """Emit `reset` now if the lease on the caches has lapsed. If it only rests, the caller must await the result before it
         uses them. Callers that cannot wait answer `events.needs_lease`."""
 
-    def lease_left_s(self) -> float:
-        """For how long that lease lasts without a renewal."""
-
     def drained(self) -> asyncio.Future[None] | None:
         """Like `settled`, but leaves it to fsync to report lost changes."""
 

@@ -221,9 +221,6 @@ class FrameReceiver:
         self._events.reset.emit(LOST)
         return True
 
-    def lease_left_s(self) -> float:
-        return self.lease.left_s()
-
     def piggyback(self, frame: pb.ClientFrame) -> None:
         """Send a frame that can wait. Among thousands of sessions, it travels with the next renewal, unless a newer one
         replaces it."""

@@ -38,7 +38,7 @@ FEATURES: Final = (
     Feature(
         InitFlag.HAS_EXPIRE_ONLY,
         0,
-        "a change by another mount can detach file systems that are mounted below this one",
+        "names are cached for at most 1 s, and other mounts wait that long for exclusive leases",
         "upgrade to Linux 6.5 or later",
     ),
     Feature(
@@ -48,7 +48,7 @@ FEATURES: Final = (
         "upgrade to Linux 6.7 or later",
     ),
     # Few kernels have these yet, so their absence is only worth a note.
-    Feature(0, 44, "after a flood of changes by other mounts, old names can last for --entry-cache", "", Status.OK),
+    Feature(0, 44, "the kernel caches no listings of directories", "", Status.OK),
     Feature(InitFlag.HAS_SYNCFS, 0, "sync(2) does not reach a mount; use: sync MOUNTPOINT", "", Status.OK),
 )
 

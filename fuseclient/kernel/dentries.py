@@ -1,0 +1,130 @@
+"""Tracks the names that the kernel holds, and for how long it uses each one without a lookup.
+
+The kernel detaches the mounts on and below every name that it drops. It drops all names when it is told to start a new epoch,
+and one name when its lookup fails. So the driver never sends FUSE_NOTIFY_INC_EPOCH. It expires the names in this table one by
+one (notify.py), and answers a failed lookup of such a name with the inode that the kernel already has (routes.py).
+
+To expire a name, the kernel needs the lock of its directory. A change in that directory holds the lock while it waits for the
+other mounts, so two mounts could wait for each other. Three rules make that rare, and notify.py limits the wait:
+- The kernel does not cache that a name is missing.
+- A name that the kernel would look up anyway needs no notification.
+- The names of a *contended* directory, which another mount has just changed, get no lifetime.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Iterator
+from time import monotonic
+from typing import Final, TypeAlias
+
+from keelfs.base.bounded import Recent
+from keelfs.base.log import get_logger
+from keelfs.client.attr import Attr
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.replies import identity_of
+from keelfs.protos.lease_times import CACHED_S
+
+#: For so long after another mount's change, a directory counts as contended.
+CONTENDED_S: Final = 10.0
+#: The only error of a LOOKUP after which every kernel keeps the name.
+KEEPS_NAME: Final = errno.ENOMEM
+#: The kernel starts a lifetime when the caller wakes up, which is later than the reply.
+_WAKING_S: Final = CACHED_S
+_CONTENDED_MAX: Final = 20_000
+_SWEEP_MIN: Final = 10_000
+
+#: The inode, the time when the name expires, and `replies.identity_of`. A plain tuple, which the garbage collector ignores.
+Dentry: TypeAlias = tuple[int, float, int]
+_MISSING: Final[Dentry] = (0, 0.0, 0)
+
+_log = get_logger(__name__)
+
+
+def warn_of_limited_lifetime(why: str) -> None:
+    _log.warning(f"{why}, the kernel caches names for at most {CACHED_S:g} s; a longer --entry-cache has no effect")
+
+
+class Dentries:
+    """The table, by inode numbers. It may list names that the kernel has evicted; `forgot` removes those in batches."""
+
+    def __init__(self, nodes: NodeTable, clock: Callable[[], float] = monotonic) -> None:
+        self._nodes = nodes
+        self._clock = clock
+        self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
+        self._until_s: dict[int, float] = {}  # by directory: when its last name expires
+        self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # until when
+        self._forgotten = 0
+
+    def __len__(self) -> int:
+        return sum(map(len, self._names.values()))
+
+    def get(self, parent: int, name: bytes) -> Dentry | None:
+        names = self._names.get(parent)
+        return None if names is None else names.get(name)
+
+    def add(self, parent: int, entries: Iterable[tuple[bytes, Attr]], ttl_s: float) -> None:
+        """Record that the kernel gets these names with this lifetime."""
+        names = self._names.get(parent)
+        if names is None:
+            names = self._names[parent] = {}
+        until_s = 0.0
+        if ttl_s:
+            until_s = self._until_s[parent] = self._clock() + ttl_s + _WAKING_S
+        for name, attr in entries:
+            names[name] = (attr.ino, until_s, identity_of(attr))
+
+    def remove(self, parent: int, name: bytes) -> bool:
+        """Remove a name. Returns whether the kernel may still use it without a lookup."""
+        names = self._names.get(parent)
+        return names is not None and names.pop(name, _MISSING)[1] > self._clock()
+
+    def before_rename(self, *places: tuple[int, bytes]) -> None:
+        """Give both names the longer lifetime. The kernel moves the lifetime with the file, and another mount may change the
+        new name before the reply."""
+        until_s = max((self.get(*place) or _MISSING)[1] for place in places)
+        for parent, name in places if until_s > self._clock() else ():
+            ino, _, identity = self.get(parent, name) or _MISSING
+            self._names.setdefault(parent, {})[name] = (ino, until_s, identity)
+            self._until_s[parent] = max(until_s, self._until_s.get(parent, 0.0))
+
+    def renamed(self, old: tuple[int, bytes], new: tuple[int, bytes], *, exchanged: bool) -> None:
+        """Record a rename that has succeeded."""
+        moved, replaced = (self._names.get(parent, {}).pop(name, None) for parent, name in (old, new))
+        for (parent, name), dentry in ((new, moved), (old, replaced if exchanged else None)):
+            if dentry is not None:
+                self._names.setdefault(parent, {})[name] = dentry
+
+    def contend(self, directory: int) -> None:
+        """Record that another mount changes the directory."""
+        self._contended.put(directory, self._clock() + CONTENDED_S)
+
+    def is_contended(self, directory: int) -> bool:
+        until_s = self._contended.get(directory)
+        return until_s is not None and self._clock() < until_s
+
+    def cached_directories(self) -> list[int]:
+        """The directories with names that have not expired."""
+        now_s = self._clock()
+        self._until_s = {directory: until_s for directory, until_s in self._until_s.items() if until_s > now_s}
+        return list(self._until_s)
+
+    def cached_names(self, directory: int) -> Iterator[bytes] | None:
+        """The names of a directory that have not expired, as an iterator that another thread may use. None: it has none."""
+        if self._until_s.get(directory, 0.0) <= self._clock():
+            return None
+        copy = self._names.get(directory, {}).copy()
+        return (name for name, (_, until_s, _) in copy.items() if until_s > self._clock())
+
+    def forgot(self, inodes: int) -> None:
+        """Count inodes that the kernel has evicted. Their names are removed when they are a third of the table."""
+        self._forgotten += inodes
+        if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):
+            return
+        self._forgotten, nodes, now_s = 0, self._nodes, self._clock()
+        for directory, names in list(self._names.items()):
+            for name in [name for name, (ino, until_s, _) in names.items() if ino not in nodes and (ino or until_s < now_s)]:
+                del names[name]
+            if not names:
+                del self._names[directory]
+                self._until_s.pop(directory, None)

@@ -1,0 +1,101 @@
+"""Makes sure that the kernel learns the new end of a file that another mount has shortened.
+
+No notification sets a size. A program that reads below the old size causes only a READ, and the kernel takes a short answer for
+the end of the file. But it ignores that end if the inode was invalidated, or got new attributes, since the request began. It
+then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c).
+
+A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
+therefore refuses a short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel repeats it.
+Nothing may overtake that repetition. So the driver *holds* the file: its invalidations, their acknowledgements and the answers
+with its attributes wait until the kernel has processed the repetition. If that takes too long, a program gets EINTR, not zeros.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from time import monotonic
+from typing import Final
+
+from keelfs.fuseclient.kernel.callers import is_busy
+from keelfs.fuseclient.kernel.page_drops import PageDrops
+
+#: The longest wait for the repetition, and again for the caller to wake up. Other mounts' changes wait as long.
+HOLD_S: Final = 0.4
+_LOOK_AGAIN_S: Final = 0.001
+
+
+@dataclass(slots=True)
+class _Hold:
+    until_s: float
+    refused: list[range] = field(default_factory=list)  # in bytes; nothing has overtaken a READ that begins in one of them
+    awaits_repetition: bool = False
+    callers: set[int] = field(default_factory=set)  # of the repetitions that were answered
+
+
+class FileEnds:
+    """For the files of one mount, by node id. `drop` returns the notification that drops a file's pages."""
+
+    def __init__(self, pages: PageDrops, drop: Callable[[int], bytes]) -> None:
+        self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
+        self._pages = pages
+        self._drop = drop
+        self._holds: dict[int, _Hold] = {}
+
+    def changed(self, nodeid: int, old_size: int) -> None:
+        """Record that a file has changed, which had this size."""
+        if old_size > self.old_sizes.get(nodeid, 0):
+            self.old_sizes[nodeid] = old_size
+
+    def forget(self, nodeids: Iterable[int]) -> None:
+        """Forget inodes that the kernel has evicted."""
+        for nodeid in nodeids:
+            self.old_sizes.pop(nodeid, None)
+
+    def is_held(self, nodeid: int) -> bool:
+        return nodeid in self._holds
+
+    def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool:
+        """Decide on a buffered READ of `size` bytes that has found `length`, of a file in `old_sizes`. The caller must send the
+        answer, or EINTR, before it returns to the event loop."""
+        is_disturbed = self._pages.has(nodeid)
+        if length == size or offset + length >= self.old_sizes[nodeid]:
+            if not is_disturbed and offset + length >= self.old_sizes[nodeid]:
+                del self.old_sizes[nodeid]
+            return True
+        # Such an answer changes the kernel's size too, and so overtakes the READ that has the real end.
+        is_beyond_end = offset > 0 and not length
+        if not is_disturbed and not is_beyond_end:
+            del self.old_sizes[nodeid]
+            return True
+        hold = self._hold(nodeid)
+        if is_disturbed and not any(offset in one for one in hold.refused):
+            self._pages.wait_until_begun(nodeid)
+            hold.refused.append(range(offset, offset + size))
+            hold.awaits_repetition, hold.until_s = True, monotonic() + HOLD_S
+            return False
+        if is_disturbed:
+            hold.callers.add(pid)
+            if hold.awaits_repetition:
+                hold.awaits_repetition, hold.until_s = False, monotonic() + HOLD_S
+        if is_beyond_end:
+            hold.refused.clear()
+        return True
+
+    def _hold(self, nodeid: int) -> _Hold:
+        hold = self._holds.get(nodeid)
+        if hold is None:
+            hold = self._holds[nodeid] = _Hold(monotonic())
+            self._pages.hold(nodeid, self._drop(nodeid))
+            asyncio.get_running_loop().call_soon(self._release_when_done, nodeid)
+        return hold
+
+    def _release_when_done(self, nodeid: int) -> None:
+        """The kernel processes a repetition in the caller's thread, which the answer has made runnable."""
+        hold = self._holds[nodeid]
+        if monotonic() < hold.until_s and (hold.awaits_repetition or any(map(is_busy, hold.callers))):
+            asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, self._release_when_done, nodeid)
+        else:
+            del self._holds[nodeid]
+            self._pages.release(nodeid)

@@ -1,0 +1,135 @@
+"""Mounts on names of a volume stay mounted for as long as the names exist (fuseclient/kernel/dentries.py).
+
+The kernel detaches them without a word when it drops a name, and their programs then write into the volume underneath.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
+from tests.cluster import DURABILITY, Cluster, keelfs
+from tests.fuse.test_fuse_grants import Team, error_of
+from tests.takeover.held import Held, mounted
+from tests.waiting import let_pass, wait_for
+
+#: Runs in the directory, in a mount namespace of its own, until its input ends.
+SCRIPT = """
+mount -t tmpfs none deep/scratch && echo kept > deep/scratch/file
+mount --bind deep/scratch/file secret
+mkdir -p deep/scratch/low/d deep/scratch/merged
+mount -t overlay none -o "lowerdir=$PWD/deep/scratch/low,upperdir=$PWD/up,workdir=$PWD/work" deep/scratch/merged
+echo ready; read
+"""
+
+
+@contextlib.contextmanager
+def submounts(top: Path) -> Iterator[Callable[[], None]]:
+    """A tmpfs, a bind mount on a file, and an overlayfs with its upper directory in `top`. Yields the check."""
+    for name in ("deep/scratch", "up", "work"):
+        (top / name).mkdir(parents=True)
+    (top / "secret").touch()
+    words = ["unshare", "--mount", "bash", "-ec", SCRIPT]
+    with subprocess.Popen(words, cwd=top, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as pod:
+        assert pod.stdout.readline() == b"ready\n"
+        inside = Path(f"/proc/{pod.pid}/root{top}")
+
+        def check() -> None:
+            assert [(inside / name).read_text() for name in ("deep/scratch/file", "secret")] == ["kept\n"] * 2
+            (inside / "deep/scratch/merged/d/new").write_text("through the overlay")
+            (inside / "deep/scratch/merged/d/new").unlink()
+
+        check()
+        yield check
+
+
+def lease(cluster: Cluster, directory: Path) -> None:
+    """The cluster's own mount works alone in the directory, until it has the lease."""
+    numbers = iter(range(100_000))
+
+    def works() -> bool:
+        for _ in range(20):
+            (directory / f"new{next(numbers)}").touch()
+        return DURABILITY != "async" or cluster.holder(directory) is not None
+
+    wait_for(works, "an exclusive lease")
+
+
+@pytest.mark.parametrize("options", [(), ("--entry-cache", "1h"), ("--driver", "pyfuse3")], ids=["default", "long", "pyfuse3"])
+@pytest.mark.sampled(3)
+def test_they_outlast_leases_deleted_snapshots_and_reconnects(cluster: Cluster, here: Path, options: tuple[str, ...]) -> None:
+    top = cluster.mount("pod", *options) / here.name
+    (here / "other").mkdir()
+    with submounts(top) as check:
+        for directory in ("other", "deep", "."):
+            os.listdir(top / directory)
+            lease(cluster, here / directory)
+            check()
+        keelfs("snapshot", "create", here, "gone")
+        os.listdir(top / ".snapshots/gone")
+        keelfs("snapshot", "delete", here, "gone")
+        check()
+        cluster.server.kill()
+        cluster.server.start()
+        check()
+    cluster.unmount("pod")
+
+
+@pytest.mark.soak
+def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Path) -> None:
+    top = cluster.mount("paused") / here.name
+    with submounts(top) as check:
+        cluster.mounts["paused"].tell(signal.SIGSTOP)
+        let_pass(2 * TRUSTED_S, "the lease on the caches lapses")
+        cluster.mounts["paused"].tell(signal.SIGCONT)
+        check()
+        for number in range(70_000):
+            (here / f"{number}").touch()
+            if not number % 5000:
+                check()
+        check()
+    cluster.unmount("paused")
+
+
+def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
+    held = Held(cluster, "held")
+    with mounted(held), submounts(held.path / here.name) as check:
+        held.crash()
+        check()
+
+
+def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Cluster) -> None:
+    team = Team(cluster, "revoked")
+    top = cluster.mount("revoked", "--token-file", team.token, "--attr-cache", "1h", url=team.url)
+    with submounts(top) as check:
+        keelfs("grant", "revoke", team.name, team.url)
+        let_pass(CACHED_S, "the names expire")
+        wait_for(lambda: error_of((top / "deep/scratch").stat) and error_of((top / "secret").stat), "the denial")
+        team.grant()
+        wait_for(lambda: not error_of((top / "old").read_text), "the access to be back")
+        check()
+    cluster.unmount("revoked")
+
+
+def test_two_mounts_that_change_each_others_names_do_not_wait_for_each_other(cluster: Cluster, here: Path) -> None:
+    """Each change holds the directory's lock in its kernel, which an expiry of a name needs. So no name may stay cached."""
+    there = cluster.mount("second") / here.name
+
+    def replace(top: Path) -> None:
+        for _ in range(100):
+            (top / top.parent.name).touch()
+            (top / top.parent.name).rename(top / "latest")
+            os.listdir(top)
+
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(replace, (here, there)))
+    assert "acknowledges too slowly" not in cluster.log("n1")
+    cluster.unmount("second")
