@@ -76,8 +76,9 @@ test-sync: setup-dev ## the tests with real mounts again, in volumes without exc
 dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation
 
-soak: setup-dev setup-images ## long runs: more rounds, more steps, radosgw
-	$(BIN)/python -m pytest -m soak
+# `make kubernetes` runs the rest of the long tests.
+soak: setup-dev ## long runs: more rounds, steps and pairs; SHARD=I/24 runs one part, of at most 20 minutes
+	.ci/test -m soak --ignore=tests/kubernetes --numprocesses=3 --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
 
 image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
 	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)

@@ -26,7 +26,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 #: More than there are cores, because many tests mostly wait: for elections, leases and timeouts.
 WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
 #: The run is stuck when no worker has reported anything for longer than any test's own time limit.
-STUCK_S: Final = 1000
+STUCK_S: Final = 1500
 
 _OPTIONS: Final = (
     *("-m", "not soak", "-p", "tests.own_mounts", "--hypothesis-profile=ci", "--durations=15"),

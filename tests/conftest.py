@@ -22,14 +22,14 @@ from hypothesis import HealthCheck, settings
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 import keelfs.metaserver  # noqa: F401  # first, because it sets gRPC up as in a server or a command
-from tests import groups
+from tests import groups, shards
 from tests.cluster import DURABILITY, SUITE_SETTINGS, Cluster
 from tests.zygote import REAL, zygote
 
 WHY_NOT: Final = "needs root" if os.geteuid() != 0 else "" if os.path.exists("/dev/fuse") else "needs /dev/fuse"
 
 #: Of a soak test that names no limit of its own. The others have the one of pyproject.toml.
-SOAK_S: Final = 2 * 3600
+SOAK_S: Final = 20 * 60
 
 # A shell that starts pytest in the background has it ignore SIGINT, and so would every program that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -72,12 +72,19 @@ def _own_logging() -> Iterator[None]:
         structlog.reset_defaults()
 
 
-def pytest_configure() -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", type=shards.Shard.parse, metavar="I/N", help="run only this part of the soak")
+    parser.addoption("--record-seconds", action="store_true", help="record how long the tests take, to balance the shards")
+
+
+def pytest_configure(config: pytest.Config) -> None:
     """The programs that the tests start keep gRPC's fork handlers. Its core reads the variable at the first use."""
     import grpc
 
     grpc.insecure_channel("127.0.0.1:1").close()
     del os.environ["GRPC_ENABLE_FORK_SUPPORT"]
+    if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(shards.Recorder())
 
 
 def _path_of(item: pytest.Item) -> str:
@@ -86,7 +93,8 @@ def _path_of(item: pytest.Item) -> str:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects by these marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if hasattr(config, "workerinput"):  # of xdist
+    shard = config.getoption("--shard")
+    if hasattr(config, "workerinput") and shard is None:  # of xdist
         items.sort(key=lambda item: groups.rank_of(_path_of(item)))
     cases: Counter[str] = Counter()
     for item in items:
@@ -95,7 +103,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if cases[test] % sampled.args[0]:
                 item.add_marker(pytest.mark.soak)
             cases[test] += 1
-        item.add_marker(pytest.mark.xdist_group(groups.group_of(_path_of(item), item.name)))
+    pieces = {} if shard is None else shards.select(config, items, shard)
+    for item in items:
+        item.add_marker(pytest.mark.xdist_group(pieces.get(item) or groups.group_of(_path_of(item), item.name)))
         if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SOAK_S))
         if item.get_closest_marker("leases") and DURABILITY != "async":

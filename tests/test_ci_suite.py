@@ -11,8 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
 
-from tests import groups
+from tests import groups, shards
 from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -123,3 +124,19 @@ def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subproc
 
 def test_the_groups_name_tests_that_exist() -> None:
     assert [path for path in (*groups.SHARED, *groups.SPLIT, *groups.FIRST) if not (ROOT / "tests" / path).exists()] == []
+
+
+def test_the_shards_have_each_test_once_and_equal_lengths() -> None:
+    tests = [f"{file}.py::test[{case}]" for file, cases in (("a", 3), ("long", 1), ("pairs", 1000)) for case in range(cases)]
+    divided = shards.divide(tests, {"long.py::test": 900, "pairs.py::test": 4}, 4)
+    assert sorted(test for shard in divided for piece in shard for test in piece.tests) == sorted(tests)
+    lengths = [sum(piece.seconds for piece in shard) for shard in divided]
+    assert max(lengths) - min(lengths) <= shards.PIECE_S
+    assert all(len({test.partition("::")[0] for test in piece.tests}) == 1 for shard in divided for piece in shard)
+
+
+def test_the_nightly_workflow_runs_every_shard() -> None:
+    workflow = yaml.safe_load((ROOT / ".github/workflows/nightly.yml").read_text())
+    numbers = workflow["jobs"]["soak"]["strategy"]["matrix"]["shard"]
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert f"SHARD=I/{len(numbers)} " in (ROOT / "Makefile").read_text()

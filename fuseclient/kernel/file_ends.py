@@ -6,8 +6,8 @@ then gives the program zeros up to the old size (fuse_read_update_size in fs/fus
 
 A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
 therefore refuses a short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel repeats it.
-Nothing may overtake that repetition. So the driver *holds* the file: its invalidations, their acknowledgements and the answers
-with its attributes wait until the kernel has processed the repetition. If that takes too long, a program gets EINTR, not zeros.
+Nothing may overtake that repetition. So the driver defers the file's invalidations, their acknowledgements and the answers
+with its attributes until the kernel has processed the repetition. If that takes too long, a program gets EINTR, not zeros.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.page_drops import PageDrops
 
 #: The longest wait for the repetition, and again for the caller to wake up. Other mounts' changes wait as long.
-HOLD_S: Final = 0.4
+DEFER_S: Final = 0.4
 _LOOK_AGAIN_S: Final = 0.001
 
 
 @dataclass(slots=True)
-class _Hold:
+class _Repetition:
     until_s: float
     refused: list[range] = field(default_factory=list)  # in bytes; nothing has overtaken a READ that begins in one of them
-    awaits_repetition: bool = False
+    is_awaited: bool = False
     callers: set[int] = field(default_factory=set)  # of the repetitions that were answered
 
 
@@ -41,7 +41,7 @@ class FileEnds:
         self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
         self._pages = pages
         self._drop = drop
-        self._holds: dict[int, _Hold] = {}
+        self._repetitions: dict[int, _Repetition] = {}
 
     def changed(self, nodeid: int, old_size: int) -> None:
         """Record that a file has changed, which had this size."""
@@ -53,8 +53,8 @@ class FileEnds:
         for nodeid in nodeids:
             self.old_sizes.pop(nodeid, None)
 
-    def is_held(self, nodeid: int) -> bool:
-        return nodeid in self._holds
+    def is_deferred(self, nodeid: int) -> bool:
+        return nodeid in self._repetitions
 
     def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool:
         """Decide on a buffered READ of `size` bytes that has found `length`, of a file in `old_sizes`. The caller must send the
@@ -69,33 +69,33 @@ class FileEnds:
         if not is_disturbed and not is_beyond_end:
             del self.old_sizes[nodeid]
             return True
-        hold = self._hold(nodeid)
-        if is_disturbed and not any(offset in one for one in hold.refused):
+        repetition = self._defer(nodeid)
+        if is_disturbed and not any(offset in one for one in repetition.refused):
             self._pages.wait_until_begun(nodeid)
-            hold.refused.append(range(offset, offset + size))
-            hold.awaits_repetition, hold.until_s = True, monotonic() + HOLD_S
+            repetition.refused.append(range(offset, offset + size))
+            repetition.is_awaited, repetition.until_s = True, monotonic() + DEFER_S
             return False
         if is_disturbed:
-            hold.callers.add(pid)
-            if hold.awaits_repetition:
-                hold.awaits_repetition, hold.until_s = False, monotonic() + HOLD_S
+            repetition.callers.add(pid)
+            if repetition.is_awaited:
+                repetition.is_awaited, repetition.until_s = False, monotonic() + DEFER_S
         if is_beyond_end:
-            hold.refused.clear()
+            repetition.refused.clear()
         return True
 
-    def _hold(self, nodeid: int) -> _Hold:
-        hold = self._holds.get(nodeid)
-        if hold is None:
-            hold = self._holds[nodeid] = _Hold(monotonic())
-            self._pages.hold(nodeid, self._drop(nodeid))
-            asyncio.get_running_loop().call_soon(self._release_when_done, nodeid)
-        return hold
+    def _defer(self, nodeid: int) -> _Repetition:
+        repetition = self._repetitions.get(nodeid)
+        if repetition is None:
+            repetition = self._repetitions[nodeid] = _Repetition(monotonic())
+            self._pages.defer(nodeid, self._drop(nodeid))
+            asyncio.get_running_loop().call_soon(self._resume_when_done, nodeid)
+        return repetition
 
-    def _release_when_done(self, nodeid: int) -> None:
+    def _resume_when_done(self, nodeid: int) -> None:
         """The kernel processes a repetition in the caller's thread, which the answer has made runnable."""
-        hold = self._holds[nodeid]
-        if monotonic() < hold.until_s and (hold.awaits_repetition or any(map(is_busy, hold.callers))):
-            asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, self._release_when_done, nodeid)
+        repetition = self._repetitions[nodeid]
+        if monotonic() < repetition.until_s and (repetition.is_awaited or any(map(is_busy, repetition.callers))):
+            asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, self._resume_when_done, nodeid)
         else:
-            del self._holds[nodeid]
-            self._pages.release(nodeid)
+            del self._repetitions[nodeid]
+            self._pages.resume(nodeid)

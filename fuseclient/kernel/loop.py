@@ -381,7 +381,7 @@ class KernelDriver:
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _checked_end(self, ino: int, request: codec.Read, pid: int, pieces: Sequence[Buffer]) -> Sequence[Buffer]:
+    def _checked_end(self, ino: int, request: codec.Read, pid: int, pieces: Any) -> Any:
         """The result of a READ. Raises FsError if the kernel might ignore the end of the file that it shows (file_ends.py)."""
         if ino not in self._old_sizes or request.flags & os.O_DIRECT:
             return pieces

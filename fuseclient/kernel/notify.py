@@ -199,7 +199,7 @@ class KernelNotifier:
         self._forget_attributes(nodeid)
 
     def _forget_attributes(self, nodeid: int) -> None:
-        if self._started and not self._closed and not self.ends.is_held(nodeid):
+        if self._started and not self._closed and not self.ends.is_deferred(nodeid):
             try:
                 self._channel.send(inval_inode(nodeid, data=False))
             except OSError as failure:  # if the mount is gone, the next read reports it
@@ -299,7 +299,7 @@ class KernelNotifier:
                 await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self.nodeid(ino)))
 
     def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
-        if self.ends.is_held(nodeid):
+        if self.ends.is_deferred(nodeid):
             return self.pages.dropped(nodeid)
         key = (nodeid, offset, length)
         self._ranges.put(key, inval_range(*key))

@@ -38,7 +38,7 @@ class PageDrops:
         self._queued: dict[Hashable, Order] = {}  # by node id, or by node id and range
         self._writing: dict[Hashable, Order] = {}
         self._writers: dict[Hashable, int] = {}  # the threads of `_writing`
-        self._held: set[Hashable] = set()
+        self._deferred: set[Hashable] = set()
         self._changed = threading.Condition()  # held only briefly, never during a write
         self._idle = 0
         self._running = False
@@ -62,19 +62,19 @@ class PageDrops:
         with self._changed:
             return self._running and (key in self._queued or key in self._writing)
 
-    def hold(self, key: Hashable, message: bytes) -> None:
-        """Queue an order that does not begin until `release`. Those who wait for an earlier order wait for this one instead."""
+    def defer(self, key: Hashable, message: bytes) -> None:
+        """Queue an order that does not begin until `resume`. Those who wait for an earlier order wait for this one instead."""
         with self._changed:
             self.busy = True
-            self._held.add(key)
+            self._deferred.add(key)
             order = self._queued.setdefault(key, Order(message, []))
             if (earlier := self._writing.get(key)) is not None:
                 order.waiting.extend(earlier.waiting)
                 earlier.waiting.clear()
 
-    def release(self, key: Hashable) -> None:
+    def resume(self, key: Hashable) -> None:
         with self._changed:
-            self._held.remove(key)
+            self._deferred.remove(key)
             if key not in self._writing:
                 self._call_thread()
 
@@ -135,7 +135,7 @@ class PageDrops:
         """Wait for the next order; None after `close`."""
         with self._changed:
             while self._running:
-                key = next((one for one in self._queued if one not in self._writing and one not in self._held), None)
+                key = next((one for one in self._queued if one not in self._writing and one not in self._deferred), None)
                 if key is not None:
                     order = self._writing[key] = self._queued.pop(key)
                     self._writers[key] = threading.get_native_id()

@@ -43,6 +43,7 @@ from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.programs import Programs
 from keelfs.fuseclient.kernel.protocol import Opcode
+from keelfs.fuseclient.kernel.replies import Replies
 from keelfs.protos.lease_times import CACHED_S
 
 Reply: TypeAlias = "bytes | list[Buffer]"
@@ -79,10 +80,10 @@ class Port:
         self._contended = self._replies(0, operations.attr_ttl_s)
         self._usual = self._replies(operations.entry_ttl_s, operations.attr_ttl_s)
 
-    def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> replies.Replies:
+    def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> Replies:
         """Only a tree that never changes, whose nodes are not counted, lets the kernel cache missing names (dentries.py)."""
         negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
-        made = replies.Replies(entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s)
+        made = Replies(entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s)
         made.set_id = self.set_id
         return made
 
@@ -93,10 +94,10 @@ class Port:
             self._usual = self._replies(CACHED_S, self.operations.attr_ttl_s)
 
     @property
-    def replies(self) -> replies.Replies:
+    def replies(self) -> Replies:
         return self._usual if self.notifier.may_cache and not self.is_doubtful else self._uncached
 
-    def replies_in(self, directory: int) -> replies.Replies:
+    def replies_in(self, directory: int) -> Replies:
         """The replies that give the kernel names of this directory."""
         usual = self.replies
         return self._contended if usual is self._usual and self.dentries.is_contended(directory) else usual
@@ -415,7 +416,7 @@ def _done(port: Port, unique: int, ino: int, r: Any, value: None) -> Reply:
     return replies.done(unique)
 
 
-def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> replies.Replies:
+def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
     chosen = port.replies_in(parent)
     port.nodes.add(attr.ino)

@@ -460,6 +460,6 @@ def test_beside_a_local_directory_in_a_volume_that_imposes_sync(synchronous: Clu
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(7200)
-def test_fifty_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path) -> None:
-    drive(cluster, scratch, runs=500, steps=120)
+@pytest.mark.parametrize("fifth", range(5))
+def test_fifty_thousand_steps_beside_a_local_directory(cluster: Cluster, scratch: Path, fifth: int) -> None:
+    drive(cluster, scratch, runs=100, steps=120)

@@ -229,10 +229,10 @@ def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(4 * 3600)
-def test_a_million_calls(cluster: Cluster, here: Path, second: Path) -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_a_million_calls(cluster: Cluster, here: Path, second: Path, tenth: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)
-    for number in range(500):
+    for number in range(50):
         base = (0, AWAY - ROOM // 2)[number % 2]
         name = f"f{number}"
         Fsx([here / name], seed(), base, reopen=False).run(1600)

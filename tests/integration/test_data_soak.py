@@ -27,7 +27,7 @@ from tests.integration.data_load import PROGRAMS, some_size
 from tests.integration.unreliable_s3 import FAULTS, UnreliableS3, mismatch
 from tests.waiting import DEADLINE_S, wait_for, waits_for_fuse
 
-SOAK_S: Final = float(os.environ.get("KEELFS_SOAK_SECONDS", 20 * 60))
+SOAK_S: Final = float(os.environ.get("KEELFS_SOAK_SECONDS", 10 * 60))
 #: One step of a program can meet several stalls, and each may cost a timeout.
 _STEP_S_MAX: Final = 3 * DEADLINE_S
 #: The files have about 32 MiB. The caches and the buffer are smaller, so the store stays in use.
@@ -171,6 +171,7 @@ def test_programs_see_none_of_the_faults_of_one_round(home: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.timeout(SOAK_S + 1200)
-def test_programs_see_none_of_the_faults_of_a_long_run(home: Path) -> None:
+@pytest.mark.parametrize("half", range(2))
+def test_programs_see_none_of_the_faults_of_a_long_run(home: Path, half: int) -> None:
     """Stalls outlast the client's timeout for a silent connection."""
     soak(home, duration_s=SOAK_S, phase_s=min(30, SOAK_S / 6), stall_s=45)

@@ -224,7 +224,7 @@ def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end
     mnt: LiveMount, file: Path, monkeypatch: pytest.MonkeyPatch, overtaker: str, old_size: int, size: int
 ) -> None:
     """The kernel ignores the end in a short read if an invalidation has overtaken it, also in the repetition of that read."""
-    monkeypatch.setattr(file_ends, "HOLD_S", DEADLINE_S / 4)
+    monkeypatch.setattr(file_ends, "DEFER_S", DEADLINE_S / 4)
     ino, read = file.stat().st_ino, mnt.toy.read
 
     def overtaken(*arguments: int) -> object:
@@ -248,6 +248,6 @@ def test_a_file_that_grows_during_a_read_is_not_read_twice(mnt: LiveMount, file:
         acknowledge(mnt, ino)
         with stalled(mnt, "read", lambda: pread(reader.fileno(), 2, 0)) as first:
             mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(ino, data=True, old_size=len(NEW)))
-            assert not mnt.toy.kernel.ends.is_held(ino)
+            assert not mnt.toy.kernel.ends.is_deferred(ino)
         assert first.result() == NEW[:2]
-        assert not mnt.toy.kernel.ends.is_held(ino)
+        assert not mnt.toy.kernel.ends.is_deferred(ino)
