@@ -96,7 +96,7 @@ ecosystem: setup-dev $(LIBRARIES)/.ready ## keel:// URLs in pandas, polars, zarr
 manifests: setup-dev ## render packaging/kubernetes/keelfs.yaml from the Helm chart
 	$(BIN)/python -m tests.kubernetes manifests
 
-upgrade-test: setup-dev ## the last release (.ci/last-release) against this code, under load, forwards and back
+upgrade-test: setup-dev ## a rolling upgrade under load, forwards and back; tests/releases.py chooses the two releases
 	$(BIN)/python -m pytest -s -m soak tests/integration/test_rolling_upgrade.py
 
 posix-suite: setup ## pjdfstest, which is not part of this: SUITE=a built checkout, NODES=1 or 3

@@ -1,5 +1,5 @@
-"""The last release and this code work together: three nodes and a mirror change release one by one, forwards and back, while
-a mount of each release writes, and reads what the other one wrote. `make upgrade-test` runs it."""
+"""Two consecutive releases (tests/releases.py) work together: three nodes and a mirror change release one by one, forwards and
+back, while a mount of each release writes, and reads what the other one wrote. `make upgrade-test` runs it."""
 
 from __future__ import annotations
 
@@ -17,33 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from jepsen.programs import Program
-from keelfs.core.cluster import formats
+from jepsen.programs import Program, ProgramError
 from tests.cluster import Cluster
+from tests.releases import Releases, newest_format, releases, running
 from tests.waiting import wait_for
 
-ROOT = Path(__file__).parents[2]
 SIZES = (100, 50_000, 300, 1_500_000)  # inline, in a pack, inline, in a block of its own
 KEPT = 60  # files of each mount: enough for the leader to keep and pack the listing
-
-
-def last_release(directory: Path) -> Path:
-    """Unpack the commit that .ci/last-release names."""
-    commit = (ROOT / ".ci/last-release").read_text().strip()
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit], capture_output=True, check=False)
-    if archive.returncode:
-        why = archive.stderr.decode().strip()
-        pytest.fail(f"this checkout lacks the last release, {commit} ({why}); get the whole history: git fetch --unshallow")
-    directory.mkdir()
-    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    asked = [sys.executable, "-c", "import keelfs.metaserver as server; print(server.__file__)"]
-    assert subprocess.check_output(asked, env=os.environ | running(directory), text=True).startswith(str(directory))
-    return directory
-
-
-def running(release: Path) -> dict[str, str]:
-    """The variables with which Python runs that code, also in child processes."""
-    return {"PYTHONPATH": str(release), "PYTHONSAFEPATH": "1"}
 
 
 def contents(name: str) -> bytes:
@@ -105,6 +85,12 @@ def command(release: Path, cluster: Cluster, *arguments: object) -> str:
     return done.stdout
 
 
+def refusal(cluster: Cluster, *arguments: object) -> str:
+    done = cluster.keelfs(*arguments, check=False)
+    assert done.returncode, f"{arguments} was not refused: {done.stdout}{done.stderr}"
+    return " ".join(done.stderr.split())
+
+
 def start_mirror(source: Cluster, old: Path) -> Cluster:
     (source.home / "mirror").mkdir()
     mirror = Cluster(source.home / "mirror")
@@ -143,16 +129,56 @@ def roll(cluster: Cluster, release: Path, writers: Sequence[Writer]) -> None:
         cluster.same_state()
 
 
+def finalize(cluster: Cluster, pair: Releases) -> None:
+    """All nodes run the new release. A new format, if it has one, is off until now, and ends the way back."""
+    before, after = map(newest_format, pair)
+    assert before < after or not pair.is_synthetic
+    hold = ("snapshot", "hold", f"{cluster.url}/shared", "early", "test")
+    cluster.keelfs("snapshot", "create", f"{cluster.url}/shared", "early")
+    if pair.is_synthetic:
+        assert "keelfs cluster finalize" in refusal(cluster, *hold)
+    if before < after:
+        restart(cluster, "n1", pair.old)
+        assert "install the same release on all nodes" in refusal(cluster, "cluster", "finalize", cluster.address)
+        restart(cluster, "n1", pair.new)
+    assert state_format(cluster) == before
+    command(pair.new, cluster, "cluster", "finalize", cluster.address)
+    assert state_format(cluster) == after
+    cluster.keelfs(*hold)
+    if before < after:
+        cluster.same_state()
+        replace(cluster, "n1", pair.old)
+        with pytest.raises(ProgramError, match=f"the state has format {after}, and this release supports"):
+            cluster.nodes["n1"].start()
+        cluster.nodes["n1"].env |= running(pair.new)
+        cluster.nodes["n1"].start()
+        cluster.healthy()
+
+
+def restart(cluster: Cluster, name: str, release: Path) -> None:
+    """The new release leads afterwards, in n3."""
+    replace(cluster, name, release)
+    cluster.nodes[name].start()
+    cluster.healthy()
+    if cluster.leader() != "n3":
+        cluster.keelfs("cluster", "transfer", cluster.address, "--to", "n3")
+
+
+def state_format(cluster: Cluster) -> int:
+    with cluster.admin(cluster.leader()) as leader:
+        return leader.status().format
+
+
 @pytest.mark.soak
-def test_the_last_release_and_this_code_work_together(home: Path) -> None:
-    old = last_release(home / "release")
+def test_two_consecutive_releases_work_together(home: Path) -> None:
+    old, new = pair = releases(home / "release")
     with Cluster(home, 3) as cluster, contextlib.ExitStack() as stack:
         for name in cluster.nodes:
             replace(cluster, name, old)
         cluster.found()
         command(old, cluster, "format", cluster.url, "--store", cluster.store)
         mirror = stack.enter_context(start_mirror(cluster, old))
-        for name, release in (("old", old), ("new", ROOT)):
+        for name, release in (("old", old), ("new", new)):
             (home / name).mkdir()
             words = ["mount", cluster.url, home / name, "--cache-dir", home / f"{name}.cache"]
             cluster.mounts[name] = Program(words, home / f"{name}.log", env=cluster.env | running(release))
@@ -164,7 +190,14 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
             one.start()
             stack.callback(one.has_ended.set)
         advance(writers, 10)
-        for step, release in (("mirror", ROOT), ("nodes", ROOT), ("mirror", old), ("nodes", old), ("nodes", ROOT)):
+        for step, release in (
+            ("mirror", new),
+            ("nodes", new),
+            ("mirror", old),
+            ("nodes", old),
+            ("mirror", new),
+            ("nodes", new),
+        ):
             if step == "nodes":
                 roll(cluster, release, writers)
             else:
@@ -172,9 +205,8 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
                 mirror.server.start()
             mirror_follows(cluster, mirror)
         command(old, cluster, "fsck", cluster.url)  # it cannot read the state once that has a newer format
-        cluster.keelfs("cluster", "finalize", cluster.address)  # the last release may have the newest format already
-        with cluster.admin(cluster.leader()) as leader:
-            assert leader.status().format == formats.NEWEST
+        finalize(cluster, pair)
+        mirror_follows(cluster, mirror)
         cluster.keelfs("snapshot", "create", f"{cluster.url}/shared", "upgraded")
         advance(writers, KEPT + 5)  # mounts of both releases remove every file that the snapshot has
         kept = {path.name: path.read_bytes() for path in (home / "new/shared/.snapshots/upgraded").iterdir()}
@@ -190,6 +222,6 @@ def test_the_last_release_and_this_code_work_together(home: Path) -> None:
             assert {path.name: path.read_bytes() for path in (one.mount / "shared").iterdir()} == wanted
             assert "the session has ended" not in cluster.log(one.name)
             cluster.unmount(one.name)
-        for release in (old, ROOT):
+        for release in pair:
             command(release, cluster, "cluster", "verify", cluster.address)
-        command(ROOT, cluster, "fsck", cluster.url, "--deep")
+        command(new, cluster, "fsck", cluster.url, "--deep")
