@@ -93,7 +93,7 @@ class Client:
         self._socket = socket.create_connection((node.host, node.port))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._deframer, self._seq = Deframer(SERVER_FRAME_BYTES_MAX), 0
-        attach = pb.ClientFrame(attach=pb.Attach(volume="big", protocol=1, client="bench", decodes=2))
+        attach = pb.ClientFrame(attach=pb.Attach(volume="big", protocol=1, client="bench"))
         self._socket.sendall(MAGIC + framed(attach.SerializeToString()))
         while not (frames := self._receive()):
             pass

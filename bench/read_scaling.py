@@ -74,9 +74,7 @@ class Session:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = plan.client_tls.context().current().wrap_socket(plain)
         self._deframer = Deframer(SERVER_FRAME_BYTES_MAX)
-        attach = pb.Attach(
-            volume=VOLUME, subdir=subdir, protocol=1, client="bench", decodes=2, acknowledges=True, any_node=True
-        )
+        attach = pb.Attach(volume=VOLUME, subdir=subdir, protocol=1, client="bench", acknowledges=True, any_node=True)
         self._socket.sendall(MAGIC + framed(pb.ClientFrame(attach=attach).SerializeToString()))
         while not (frames := self._receive()):
             pass

@@ -92,10 +92,6 @@ class _NotHere(Exception):
         self.leader = leader
 
 
-class _UnknownCall(ClientError):
-    """The server is of an older release."""
-
-
 class _Referred(ClientError):
     """Another Raft group has to answer."""
 
@@ -150,17 +146,11 @@ class AdminClient:
     def groups(self, *, at_leader: bool = False) -> list[admin_pb2.RaftGroup]:
         """Empty in a cluster with one group. `at_leader`: with their loads, which needs the first group's leader."""
         request = admin_pb2.ListGroupsRequest(at_leader=at_leader)
-        try:
-            return list(self._call("ListGroups", request, reads=True).groups)
-        except _UnknownCall:
-            return []
+        return list(self._call("ListGroups", request, reads=True).groups)
 
     def copied_groups(self) -> admin_pb2.ListGroupsReply:
         """The groups as the first node that answers knows them, whichever group it belongs to."""
-        try:
-            reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
-        except _UnknownCall:
-            return admin_pb2.ListGroupsReply()
+        reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
         self._locate(reply.groups)
         return reply
 
@@ -420,7 +410,7 @@ class AdminClient:
 
     def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
         """The state, piece by piece. While the node saves it, pieces without data show the progress."""
-        return self._pieces("SaveImage", admin_pb2.SaveImageRequest(progress=True))
+        return self._pieces("SaveImage", admin_pb2.SaveImageRequest())
 
     def repair(self, request: raft_pb2.Repair) -> int:
         """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""
@@ -543,7 +533,7 @@ class AdminClient:
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
         """Log a marker; every node digests a range of keys at its index. The range continues that of the marker `follows`,
         whose end was `after`."""
-        request = admin_pb2.MarkDigestRequest(in_ranges=True, follows=follows, after=after)
+        request = admin_pb2.MarkDigestRequest(follows=follows, after=after)
         return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
 
     # how calls are made
@@ -695,7 +685,7 @@ class AdminClient:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(late, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
-            return _NotHere(_UnknownCall(f"the server at {node} does not know this call; upgrade the servers"), None)
+            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
         if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
             there = _told(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
             return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), there), None)

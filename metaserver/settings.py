@@ -11,7 +11,7 @@ trash_days       for how many days what is removed can be had back, 0 = not at a
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 compression, encryption   of objects (core/data/encoding.py). Both are absent if the volume never had any
-sources          s3:// prefixes whose objects may be read in place (core/data/sources.py); absent if there are none
+sources          prefixes of buckets whose objects may be read in place (core/data/sources.py); absent if there are none
 
 backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 store_lost names who has adopted the store, if anyone has (data/store_watch.py).

@@ -222,7 +222,7 @@ class Volume(_message.Message):
     trash_inodes: _builtins.int
     """removed, but not deleted yet; not part of bytes_used and inodes_used"""
     can_snapshot: _builtins.bool
-    """BackupSnapshots works: the format has snapshots, and the volume can be changed here"""
+    """BackupSnapshots works: the volume can be changed here"""
     has_backup_snapshots: _builtins.bool
     outdated: _builtins.bool
     """its group was restored, and its name leads to another group"""
@@ -231,7 +231,7 @@ class Volume(_message.Message):
     moves: _builtins.int
     """how often it has moved to another group"""
     owner: _builtins.str
-    """the cluster id under which it owns its objects; empty from release 0.2"""
+    """the cluster id under which it owns its objects; empty if it has never moved"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -2951,11 +2951,8 @@ Global___FinalizeReply: _TypeAlias = FinalizeReply  # noqa: Y015
 class MarkDigestRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    IN_RANGES_FIELD_NUMBER: _builtins.int
     FOLLOWS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    in_ranges: _builtins.bool
-    """digest one range of keys; before format 8 that is the whole state"""
     follows: _builtins.int
     """the marker of the range before, if there is one"""
     after: _builtins.bytes
@@ -2963,13 +2960,12 @@ class MarkDigestRequest(_message.Message):
     def __init__(
         self,
         *,
-        in_ranges: _builtins.bool = ...,
         follows: _builtins.int = ...,
         after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows", "in_ranges", b"in_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3075,16 +3071,12 @@ Global___RepairReply: _TypeAlias = RepairReply  # noqa: Y015
 class SaveImageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    PROGRESS_FIELD_NUMBER: _builtins.int
-    progress: _builtins.bool
     def __init__(
         self,
-        *,
-        progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -7,8 +7,6 @@ from typing import Final
 
 #: For so long after a mount's last frame, the leader assumes that programs there see what the mount has cached.
 LEASE_S: Final = 5.0
-#: The longest lease period that release 0.2 gave a session.
-LEASE_MAX_S: Final = 20.0
 #: For so long after it sent a renewal that was granted, a mount answers from its caches.
 TRUSTED_S: Final = 3.5
 #: A renewal with `rests` is trusted for so much less. So a proxy grants it at once, if it has renewed its link that recently.

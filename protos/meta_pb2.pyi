@@ -184,11 +184,9 @@ class Attach(_message.Message):
     RELAYED_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
-    RESERVES_OWNERS_FIELD_NUMBER: _builtins.int
     NEW_SECRET_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
-    DECODES_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
@@ -214,14 +212,10 @@ class Attach(_message.Message):
     """this client sends `heard`: the answers to others' changes wait for it"""
     leases: _builtins.bool
     """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
-    reserves_owners: _builtins.bool
-    """with `leases`: the client obeys Lease.limits_owners"""
     new_secret: _builtins.bytes
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/concepts/grants.md)"""
-    decodes: _builtins.int
-    """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     wakes: _builtins.bool
     """the client knows that `session` has expired, with its locks; resume it if it is dormant"""
     transient: _builtins.bool
@@ -233,7 +227,7 @@ class Attach(_message.Message):
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
-    """when the client was made, by its machine's CLOCK_BOOTTIME; 0 from release 0.2"""
+    """when the client was made, by its machine's CLOCK_BOOTTIME"""
     search: _builtins.int
     """counts that process's searches for a node. One search may attach at several nodes"""
     @_builtins.property
@@ -258,11 +252,9 @@ class Attach(_message.Message):
         relayed: _builtins.bool = ...,
         acknowledges: _builtins.bool = ...,
         leases: _builtins.bool = ...,
-        reserves_owners: _builtins.bool = ...,
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
-        decodes: _builtins.int = ...,
         wakes: _builtins.bool = ...,
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
@@ -273,7 +265,7 @@ class Attach(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -327,12 +319,10 @@ class Attached(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
-    CREATES_FILES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     UNCACHED_FIELD_NUMBER: _builtins.int
-    LEASE_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
@@ -353,8 +343,6 @@ class Attached(_message.Message):
     """the number of the snapshot that `root` is in; 0 if there is none, or it was deleted"""
     protocol: _builtins.int
     volume_id: _builtins.int
-    creates_files: _builtins.bool
-    """this leader takes CreateFiles"""
     limited: _builtins.bool
     """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
     sessions: _builtins.int
@@ -363,8 +351,6 @@ class Attached(_message.Message):
     """this stream has a lease, and ClientFrame.renew is answered"""
     uncached: _builtins.bool
     """the client has lost the right to cache: no change waits for it, so it must ask every time"""
-    lease_s: _builtins.int
-    """5, unless release 0.2 has opened the session. Later clients ignore it"""
     certificate_expires_s: _builtins.int
     """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str
@@ -393,12 +379,10 @@ class Attached(_message.Message):
         protocol: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
-        creates_files: _builtins.bool = ...,
         limited: _builtins.bool = ...,
         sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
         uncached: _builtins.bool = ...,
-        lease_s: _builtins.int = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
@@ -407,7 +391,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "leader", b"leader", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3249,7 +3233,7 @@ class Response(_message.Message):
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
-    """of ReadDir.from_name, for the next page. Absent: a 0.2 server has answered in cookie order"""
+    """of ReadDir.from_name, for the next page"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
@@ -3322,15 +3306,13 @@ class Response(_message.Message):
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
         changed: _abc.Iterable[_builtins.int] | None = ...,
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        next_name: _builtins.bytes | None = ...,
+        next_name: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "statfs", b"statfs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__next_name: _TypeAlias = _typing.Literal["next_name"]  # noqa: Y015
-    _WhichOneofArgType__next_name: _TypeAlias = _typing.Literal["_next_name", b"_next_name"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__next_name) -> _WhichOneofReturnType__next_name | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Response: _TypeAlias = Response  # noqa: Y015
 
@@ -3346,7 +3328,6 @@ class Lease(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     LIMITS_OWNERS_FIELD_NUMBER: _builtins.int
-    LOADS_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
@@ -3357,8 +3338,6 @@ class Lease(_message.Message):
     """identifies the innermost quota that applies; empty: none does"""
     limits_owners: _builtins.bool
     """a local change needs headroom for the users and groups that it charges (AcquireLease.owners)"""
-    loads: _builtins.bool
-    """the leader knows AcquireLease.name, so the client may forget entries"""
     partial: _builtins.bool
     """the records are only those of the directory itself"""
     list_after: _builtins.int
@@ -3382,14 +3361,13 @@ class Lease(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         limit: _builtins.bytes = ...,
         limits_owners: _builtins.bool = ...,
-        loads: _builtins.bool = ...,
         partial: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "loads", b"loads", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

@@ -52,7 +52,7 @@ class Hello(_message.Message):
     membership_index: _builtins.int
     """of the members that the sender goes by: who knows newer ones decides who belongs"""
     state_format: _builtins.int
-    """the newest that its state machine supports; 0 = it does not say"""
+    """the newest that its state machine supports"""
     def __init__(
         self,
         *,

@@ -1300,7 +1300,6 @@ class GrowClone(_message.Message):
     NUMBERS_FIELD_NUMBER: _builtins.int
     AT_FIELD_NUMBER: _builtins.int
     PIECES_FIELD_NUMBER: _builtins.int
-    INLINE_FIELD_NUMBER: _builtins.int
     session: _builtins.int
     seq: _builtins.int
     volume_id: _builtins.int
@@ -1310,10 +1309,6 @@ class GrowClone(_message.Message):
     """how many are there"""
     @_builtins.property
     def pieces(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClonePiece]: ...
-    @_builtins.property
-    def inline(self) -> _containers.RepeatedCompositeFieldContainer[_meta_pb2.InlineData]:
-        """of slices that may have ended since"""
-
     def __init__(
         self,
         *,
@@ -1323,11 +1318,10 @@ class GrowClone(_message.Message):
         numbers: _builtins.int = ...,
         at: _builtins.int = ...,
         pieces: _abc.Iterable[Global___ClonePiece] | None = ...,
-        inline: _abc.Iterable[_meta_pb2.InlineData] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "inline", b"inline", "numbers", b"numbers", "pieces", b"pieces", "seq", b"seq", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at", b"at", "numbers", b"numbers", "pieces", b"pieces", "seq", b"seq", "session", b"session", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

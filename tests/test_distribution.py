@@ -102,5 +102,5 @@ def test_the_table_of_extras_matches_the_project() -> None:
 
 
 def test_the_changelog_and_the_chart_have_this_version() -> None:
-    assert f"\n## {__version__}" in (ROOT / "CHANGELOG.md").read_text()
+    assert re.findall(r"(?m)^## (.*)", (ROOT / "CHANGELOG.md").read_text())[0] in (__version__, "Unreleased")
     assert f"\nappVersion: {__version__}\n" in (ROOT / "packaging/helm/keelfs/Chart.yaml").read_text()

@@ -27,7 +27,7 @@ from keelfs.fuseclient.takeover.status import replace_file
 
 CONNECTION_FILE: Final = "connection.json"
 REQUEST_FILE: Final = "request"
-#: Follows a mount's source, before the snapshot's number. So earlier releases, which need opens, refuse to continue the mount.
+#: Follows a mount's source, before the snapshot's number.
 WITHOUT_OPENS: Final = " without opens, snapshot "
 _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 

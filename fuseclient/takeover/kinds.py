@@ -23,7 +23,7 @@ BATCH: Final = 11  # a CHANGE that was sent in place of others, up to the order 
 OPTIONAL: Final = 128
 NOTE: Final = 129  # head: the name; data: the value
 
-#: How the names of the notes about junctions begin. All but LOSS_NOTE need format 2.
+#: How the names of the notes about junctions begin.
 SECTION_NOTE: Final = b"js"  # then an attached volume's name; value: the number of its section, in decimal
 JUNCTION_NOTE: Final = b"jj"  # then the inode; value: the volume above, "/", the one shown there if any, "/", the attributes
 HOMES_NOTE: Final = b"jh"  # then the number of a bitmap (junctions/homes.py), and the volume's name; value: the bitmap

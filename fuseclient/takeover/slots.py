@@ -27,7 +27,6 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 
 #: A release that changes the meaning of a record must raise this number, and still read the previous format.
-#: Format 2 adds junctions. A file has format 1 until its mount meets one, so that release 0.2 can continue other mounts.
 FORMAT_VERSION: Final = 2
 SLABS_MAX: Final = 512
 MISSING: Final = -1  # instead of the slot of a record that found no room
@@ -112,9 +111,6 @@ class Slots:
         start = at + _HEAD_AT + head_bytes
         return self._map[start : start + data_bytes]
 
-    def raise_format(self) -> None:
-        self._map[: _START.size] = _START.pack(_MAGIC, FORMAT_VERSION)
-
     def put(self, kind: int, order: int, head: bytes, data: bytes | memoryview = b"") -> int:
         """Add a record, and return its slot. Without space, the file is incomplete until that record is dropped."""
         data_at, count = _HEAD_AT + len(head), len(data)
@@ -195,16 +191,16 @@ def _slots_of(slab: int, size: int) -> range:
 def _create(path: Path) -> None:
     draft = path.with_suffix(".new")
     with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(_START.pack(_MAGIC, 1).ljust(_HEADER_BYTES, b"\0"))
+        file.write(_START.pack(_MAGIC, FORMAT_VERSION).ljust(_HEADER_BYTES, b"\0"))
         file.truncate(_FILE_BYTES)
     draft.replace(path)
 
 
 def _require_readable(fd: int, path: Path) -> None:
     magic, version = _START.unpack(os.pread(fd, _START.size, 0).ljust(_START.size, b"\0"))
-    if magic == _MAGIC and not 1 <= version <= FORMAT_VERSION:
+    if magic == _MAGIC and version != FORMAT_VERSION:
         raise ClientError(
-            f"{path} has format {version}, and this release of KeelFS reads formats up to {FORMAT_VERSION}; "
+            f"{path} has format {version}, and this release of KeelFS reads format {FORMAT_VERSION}; "
             "continue the mount with the release that wrote it"
         )
     if magic != _MAGIC or os.fstat(fd).st_size != _FILE_BYTES:

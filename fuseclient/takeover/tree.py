@@ -86,7 +86,6 @@ class RecordedTree(TreeLog):
         self._attached[name].begin_serving()
 
     def junction(self, ino: int, junction: Junction | None) -> None:
-        self._records.slots.raise_format()
         self._records.tree.set_junction(ino, junction)
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:

@@ -140,7 +140,6 @@ class Worker:
 
         async def attempt(found: VolumeUrl) -> MetaClient:
             if found != url:
-                self.records.slots.raise_format()
                 self.records.tree.set_url(found.volume, found.subdir)
             top = RecordedVolume(self.records.top, continues=self.continues, is_on_trial=self._is_on_trial)
             self.tree = RecordedTree(self.records, top, is_proven=self.is_proven)

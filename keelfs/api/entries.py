@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
 import posixpath
@@ -24,7 +23,6 @@ NO_CHANGES: Final = AttrChanges(0, 0, 0, 0, 0, 0, 0, 0)
 _GETATTRS: Final = 64  # at a time
 _PAGE_MIN: Final = 32
 _PAGE_MAX: Final = 512
-_SORTED_MAX: Final = 1_000_000  # for a 0.2 server
 
 
 def stat_of(attr: Attr) -> os.stat_result:
@@ -120,18 +118,8 @@ class NameOrder:
             if self._next is None:
                 return None
             limit = min(max(_PAGE_MIN, 4 * self._used), _PAGE_MAX)
-            page = await self._paths.files.listings.by_name(self._ino, max(start, self._next), limit)
-            items, self._next = page or (await self._sorted_here(), None)
+            items, self._next = await self._paths.files.listings.by_name(self._ino, max(start, self._next), limit)
             self._items, self._used = deque(items), 0
-
-    async def _sorted_here(self) -> list[DirItem]:
-        items = list[DirItem]()
-        async with contextlib.aclosing(batches(self._paths, self._ino, plus=True)) as parts:
-            async for part in parts:
-                items += part
-                if len(items) > _SORTED_MAX:
-                    raise FsError(errno.EOPNOTSUPP, "0.2 servers cannot list so large a directory by name; upgrade them")
-        return sorted(items, key=place)
 
 
 async def listing(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[DirItem]:

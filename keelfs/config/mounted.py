@@ -85,8 +85,7 @@ class MountRecord:
         """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""
         try:
             found = json.loads(self._path.read_text())
-            names = found.get("cache_dirs") or [found["cache_dir"]]  # the second is of version 0.2
-            return dict.fromkeys(map(Path, names), float(found.get("cache_free", 0)))
+            return dict.fromkeys(map(Path, found["cache_dirs"]), float(found["cache_free"]))
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return {}
 

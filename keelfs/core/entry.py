@@ -583,7 +583,6 @@ class GrowClone:
     numbers: int  # the copy's maximum number of inodes; only used in the first step
     at: int  # how many inodes the copy already has
     pieces: tuple[ClonePiece, ...]
-    inline: tuple[tuple[int, bytes], ...] = ()  # slices and their bytes
 
 
 @_value

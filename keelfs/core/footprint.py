@@ -30,7 +30,7 @@ WINDOW_CHANGES: Final = WINDOW_BYTES // CHANGE_BYTES
 #: No lease covers a file with more names, or a directory that is deeper. Their changes take the service too long for a recall.
 LEASED_NAMES_MAX: Final = 32
 LEASED_DEPTH_MAX: Final = 128
-#: A larger directory gets a partial lease. A mount of release 0.2 accepts none, and then works there without a lease.
+#: A larger directory gets a partial lease.
 WHOLE_ENTRIES_MAX: Final = 1024
 #: An owner is a uid, or GROUP + a gid.
 GROUP: Final = 1 << 32

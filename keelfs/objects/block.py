@@ -14,8 +14,7 @@ Code that only moves objects needs no key: it uses `check`, `object_bytes_max` a
 the volume's Codec (codec.py). A reader with a data key accepts only objects that were encrypted with it.
 
 Checksums and keys do not stop a member of a cache group from forging an object. A block's digest in the metadata does: it is
-the SHA-256 of the object's hashes and trailer. Each stored segment has a hash, of the kind that the footer names. Anybody can
-compute them.
+the SHA-256 of the object's hashes and trailer. Each stored segment has a BLAKE3 hash. Anybody can compute them.
 
 Only this module encodes and decodes the format. It does no I/O, and the libraries that it calls release the interpreter lock.
 """
@@ -64,12 +63,8 @@ _FLAGS: Final = {PLAIN_VERSION: (0,), ENCODED_VERSION: (1, 2, _ENCRYPTED, _ENCRY
 _SKIPPED: Final = 7
 #: Lengths are remembered for so many sizes, because a small read needs several.
 _SIZES_MAX: Final = 64
-#: By the footer's number. Version 0.2 wrote the first kind; the second takes less than half the time.
-_HASHES: Final[tuple[Callable[[Buffer], bytes], ...]] = (
-    lambda data: hashlib.sha256(data).digest(),
-    lambda data: blake3(data).digest(),
-)
-_WRITTEN_HASH: Final = 1
+#: The footer's number for the only kind of hash.
+_BLAKE3: Final = 1
 
 #: The CRC of two pieces, from their CRCs and the length of the second.
 _combiner: Final[Callable[[], Callable[[int, int, int], int]]] = cache(lambda: anycrc.Model("CRC32C").combine)
@@ -94,14 +89,12 @@ class Trailer(NamedTuple):
     starts: Sequence[int]  # the offset of each segment in the object, and then that of the trailer
     flags: int
     wrapped_key: bytes
-    hash_kind: int
     encoded: bytes  # the trailer as it is stored
     cipher: Cipher | None = None
 
 
 class _Footer(NamedTuple):
     flags: int
-    hash_kind: int
     stored_bytes: int  # of the segments
     trailer: bytes  # all of it, intact
 
@@ -199,7 +192,7 @@ def encode(
         buffers.copy(data[:size], view)
     table = [*map(crc32c, stored), *(lengths if flags else ())]
     version = ENCODED_VERSION if flags else PLAIN_VERSION
-    footer = FOOTER.pack(MAGIC, version, flags, _SEGMENT_LOG2, _WRITTEN_HASH, starts[-1], size, 0)
+    footer = FOOTER.pack(MAGIC, version, flags, _SEGMENT_LOG2, _BLAKE3, starts[-1], size, 0)
     head = struct.pack(f"<{len(table)}I", *table) + wrapped_key + _identity(block) + footer[:-_CRC_BYTES]
     end = starts[-1] + len(head) + _CRC_BYTES
     data[starts[-1] : end] = head + crc32c(head).to_bytes(_CRC_BYTES, "little")
@@ -289,8 +282,7 @@ def verify(trailer: Trailer, first: int, count: int, data: Buffer) -> memoryview
 def prove(data: Buffer, block: BlockId) -> Proof:
     """The digest and the hashes of a whole object. Raises BlockCorrupt."""
     trailer, view = _parse(data, block), memoryview(data)
-    hashed = _hash_function(trailer)
-    hashes = b"".join([hashed(view[start:end]) for start, end in pairwise(trailer.starts)])
+    hashes = b"".join([blake3(view[start:end]).digest() for start, end in pairwise(trailer.starts)])
     return Proof(digest_of(trailer.encoded, hashes, block.size), hashes)
 
 
@@ -301,25 +293,19 @@ def digest_of(tail: bytes, hashes: bytes, payload_bytes: int) -> bytes:
 
 def plain_layout(tail: bytes, payload_bytes: int) -> Trailer | None:
     """All that `verify_by_hashes` needs of a plain object's trailer, which the digest has confirmed. None for other objects."""
-    _, _, flags, _, hash_kind, *_ = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
-    return None if flags else Trailer(payload_bytes, (), _plain_starts(payload_bytes), 0, b"", hash_kind, b"")
+    _, _, flags, *_ = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)
+    return None if flags else Trailer(payload_bytes, (), _plain_starts(payload_bytes), 0, b"", b"")
 
 
 def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, data: memoryview) -> memoryview:
     """Like `verify`, but `data` only has to begin with the segments. The block's digest must have confirmed the trailer and the
     hashes. Raises BlockCorrupt."""
-    starts, base, hashed = trailer.starts, trailer.starts[first], _hash_function(trailer)
+    starts, base = trailer.starts, trailer.starts[first]
     for number in range(first, first + count):
         stored = data[starts[number] - base : starts[number + 1] - base]
-        if hashed(stored) != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
+        if blake3(stored).digest() != hashes[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]:
             raise BlockCorrupt(f"segment {number} does not match its hash")
     return _payload(trailer, first, count, data[: starts[first + count] - base])
-
-
-def _hash_function(trailer: Trailer) -> Callable[[Buffer], bytes]:
-    if trailer.hash_kind >= len(_HASHES):
-        raise BlockCorrupt(f"written by a newer KeelFS: its hashes are of kind {trailer.hash_kind}")
-    return _HASHES[trailer.hash_kind]
 
 
 # --- parts of an object ---
@@ -381,7 +367,7 @@ def _require_length(data: memoryview, trailer: Trailer) -> None:
 
 def _parse(tail: Buffer, block: BlockId) -> Trailer:
     size, count = block.size, segment_count(block.size)
-    flags, hash_kind, stored, data = _footer(tail, size)
+    flags, stored, data = _footer(tail, size)
     identity_at = len(data) - FOOTER.size - IDENTITY.size
     if data[identity_at : -FOOTER.size] != _identity(block):
         raise BlockCorrupt(_foreign(data, identity_at, block))
@@ -394,7 +380,7 @@ def _parse(tail: Buffer, block: BlockId) -> Trailer:
         starts, wrapped_key = [0, *accumulate(lengths)], data[2 * count * _CRC_BYTES : identity_at]
     if starts[-1] != stored:
         raise BlockCorrupt(f"the segments are said to be {stored} bytes long, not {starts[-1]}")
-    return Trailer(size, struct.unpack_from(f"<{count}I", data), starts, flags, wrapped_key, hash_kind, data)
+    return Trailer(size, struct.unpack_from(f"<{count}I", data), starts, flags, wrapped_key, data)
 
 
 def _footer(tail: Buffer, size: int) -> _Footer:
@@ -411,15 +397,16 @@ def _footer(tail: Buffer, size: int) -> _Footer:
         raise BlockCorrupt(
             f"the object has format version {version}, and this keelfs reads version {known}; use the keelfs that wrote it"
         )
-    if flags not in _FLAGS[version] or segment_log2 != _SEGMENT_LOG2:
-        raise BlockCorrupt(f"damaged, or written by a newer KeelFS: flags {flags:#x}, segments 2**{segment_log2}")
+    if flags not in _FLAGS[version] or segment_log2 != _SEGMENT_LOG2 or hash_kind != _BLAKE3:
+        found = f"flags {flags:#x}, segments 2**{segment_log2}, hashes of kind {hash_kind}"
+        raise BlockCorrupt(f"damaged, or written by a newer KeelFS: {found}")
     if raw != size:
         raise BlockCorrupt(f"the payload is said to be {raw} bytes long, not {size}")
     length = trailer_bytes(size, flags)
     data = bytes(tail[-length:])
     if len(data) != length or crc32c(data[:-_CRC_BYTES]) != crc:
         raise BlockCorrupt("the trailer's checksum is wrong")
-    return _Footer(flags, hash_kind, stored, data)
+    return _Footer(flags, stored, data)
 
 
 def _cipher(key: bytes, block: BlockId, flags: int) -> Cipher:

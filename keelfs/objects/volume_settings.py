@@ -12,7 +12,6 @@ from enum import StrEnum
 from typing import Final, TypeVar
 
 from keelfs.base.errors import ClientError
-from keelfs.objects.cloud.bucket import CLOUDS
 from keelfs.objects.compression import Compression
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.layout import ObjectNames, Origin
@@ -138,23 +137,10 @@ def _origins(found: object) -> dict[int, Origin]:
         raise _wrong("'origins' is invalid") from None
 
 
-def stored_source(url: str) -> str:
-    """A source as the settings hold it: gs://b/p becomes s3://b/p#gs. The state machine accepts only s3://, and could not
-    accept more without a new format of the state (core/cluster/formats.py)."""
-    scheme, _, rest = url.partition("://")
-    return url if scheme == "s3" else f"s3://{rest}#{scheme}"
-
-
-def source_url(stored: str) -> str:
-    """The reverse of `stored_source`."""
-    url, _, scheme = stored.rpartition("#")
-    return scheme + url.removeprefix("s3") if scheme in CLOUDS else stored
-
-
 def _sources(found: object) -> tuple[str, ...]:
     if not isinstance(found, list) or not all(isinstance(url, str) for url in found):
         raise _wrong("'sources' is not a list of strings")
-    return tuple(map(source_url, found))
+    return tuple(found)
 
 
 def _size(found: dict[str, object], key: str, default: int, low: int, high: int) -> int:

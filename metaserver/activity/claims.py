@@ -17,7 +17,7 @@ from keelfs.core.txn import ReadTxn
 
 #: On a claim's directory: the name of its PersistentVolume, which is also that of its entry in the controller's catalog.
 MARK: Final = b"trusted.keelfs.claim"
-#: Beside it: NAMESPACE/NAME of the claim for which it was created. Directories from version 0.2 lack it.
+#: Beside it: NAMESPACE/NAME of the claim for which it was created.
 CLAIM_NAME: Final = b"trusted.keelfs.claim-name"
 _NAME: Final = rb"[a-z0-9][a-z0-9-]{0,62}"
 _FORMS: Final = {MARK: re.compile(_NAME), CLAIM_NAME: re.compile(_NAME + rb"/[a-z0-9][a-z0-9.-]{0,252}")}

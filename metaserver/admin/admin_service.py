@@ -416,7 +416,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         """Require that this Raft group has all of a volume's slices, and may delete. The result changes with each move."""
         if not name:
             if referrals.has_groups(self._resources):
-                raise AdminError(errno.EINVAL, "refused", "this cluster has several Raft groups; upgrade `keelfs` to run gc")
+                raise AdminError(errno.EINVAL, "refused", "this cluster has several Raft groups; the call must name a volume")
             return None
         volume = self._find(name, frozen=True)
         if (move := moves.find(self._txn, volume.id)).is_under_way:

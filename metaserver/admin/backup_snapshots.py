@@ -11,7 +11,7 @@ import os
 
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core.cluster import formats, mirror, succession
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.core.paging import Paged
@@ -24,8 +24,8 @@ from keelfs.metaserver.replica import backup_state
 
 
 def are_possible(txn: ReadTxn) -> bool:
-    """False before the format has snapshots, and in a cluster that may change nothing."""
-    return formats.of_state(txn) >= formats.SNAPSHOTS and mirror.find(txn) is None and succession.fence(txn) is None
+    """False in a cluster that may change nothing."""
+    return mirror.find(txn) is None and succession.fence(txn) is None
 
 
 def exist(txn: ReadTxn, volume: Volume) -> bool:

@@ -150,7 +150,7 @@ class ClusterAdmin(AdminPortService):
             if not peer.reachable:
                 why = f"node {name} is not connected, so its release is unknown; start it, or remove it from the cluster"
                 raise AdminError(errno.EBUSY, "mixed-versions", why)
-            if (its := peer.state_format or formats.OLDEST) != newest:
+            if (its := peer.state_format) != newest:
                 why = f"node {name} supports format {its}, and the leader {newest}; install the same release on all nodes"
                 raise AdminError(errno.EBUSY, "mixed-versions", why)
         if before < newest:
@@ -175,9 +175,7 @@ class ClusterAdmin(AdminPortService):
     async def MarkDigest(self, request: admin_pb2.MarkDigestRequest, context: object) -> admin_pb2.MarkDigestReply:
         """Log a marker."""
         self._leader_state()
-        payload = b""
-        if request.in_ranges and formats.of_state(self._txn) >= formats.KEY_RANGES:
-            payload = marks.encode(marks.KeyRange(self._local.end_of(request.follows) or marks.shown(request.after)))
+        payload = marks.encode(marks.KeyRange(self._local.end_of(request.follows) or marks.shown(request.after)))
         return admin_pb2.MarkDigestReply(index=await self._local.mark(payload), state_keys=self._resources.store.stat().entries)
 
     @answering
@@ -207,7 +205,7 @@ class ClusterAdmin(AdminPortService):
         async with self._saving:
             saving, saved, sent = asyncio.create_task(self._local.save()), 0, 0
             try:
-                while not (await asyncio.wait([saving], timeout=PROGRESS_S if request.progress else None))[0]:
+                while not (await asyncio.wait([saving], timeout=PROGRESS_S))[0]:
                     before, saved = saved, max(saved, await asyncio.to_thread(self._local.saved_bytes))
                     yield admin_pb2.ImagePiece(size=max(saved, self._txn.stat().used_bytes), saved=saved - before)
                 image = saving.result()

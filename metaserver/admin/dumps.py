@@ -131,8 +131,8 @@ class Dumps:
     async def _snapshot(
         self, leader_state: LeaderState | None, volume: Volume, top: int, backup: str
     ) -> AsyncGenerator[int, None]:
-        """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, with
-        a full disk, or before format 8."""
+        """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, or
+        with a full disk."""
         async with contextlib.AsyncExitStack() as stack:
             one = None
             if backup:

@@ -12,7 +12,7 @@ from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
-from keelfs.core.cluster import catalog, formats, mirror
+from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.admin import status
@@ -38,9 +38,6 @@ class GrantAdmin(AdminPortService):
     async def AddGrant(self, request: admin_pb2.AddGrantRequest, call: Call) -> admin_pb2.AddGrantReply:
         await self._require_source()
         grant = grants.decode(request.grant_json)
-        if grant.snapshots and formats.of_state(self._txn) < formats.SNAPSHOTS:  # a node of 0.2 would refuse the entry
-            why = "--snapshots needs a newer format of the state; upgrade all nodes, then run `keelfs cluster finalize`"
-            raise AdminError(errno.ENOSYS, "refused", why)
         if grant.role is Role.MOUNT:  # the new terms may forbid changes that are still in a journal
             await self._reported("" if grant.volume == ALL_VOLUMES else grant.volume)
         result = await self._apply(ops.AddGrant(grants.encode(grant)), call)

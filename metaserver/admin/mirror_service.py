@@ -23,7 +23,6 @@ from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import distances
-from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.settings import check_store
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
@@ -197,12 +196,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             source=self._resources.admins(),
             clients=self._resources.clients(),
         )
-        lease_s = max(
-            (lease_period.of_secret(one.secret) for one in reads.sessions(self._txn) if not one.dormant), default=LEASE_S
-        )
         try:
             async with aclosing(OtherCluster(at.source, self._resources.config.tls)) as source:
-                await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), lease_s + _FENCE_S)
+                await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), LEASE_S + _FENCE_S)
                 follower.prefer(source.leader)  # the fence record does not come through another mirror
         except CallFailed as error:
             if follower.heard.trouble and error.reason in ("", "not-leader"):

@@ -109,8 +109,8 @@ class Copy(Catalog):
     async def _take(self, reply: admin_pb2.ReadCatalogReply) -> None:
         txn = self._txn
         self.calls.learn(reply.groups)
-        if formats.of_state(txn) < formats.GROUPS:
-            await self._log_ops([ops.RaiseFormat(formats.GROUPS)])
+        if txn.get(keys.FORMAT) is None:  # or the group's first volume would finalize an upgrade
+            await self._log_ops([ops.RaiseFormat(formats.OLDEST)])
         wanted = {key: b"" for prefix in PREFIXES for key, _ in txn.scan(prefix)} if reply.whole else {}
         wanted.update(zip(reply.keys, reply.values, strict=False))
         changes = [op for key, value in wanted.items() if value != (txn.get(key) or b"") for op in _changes(txn, key, value)]

@@ -52,10 +52,10 @@ def for_call(resources: ServerResources, group: int) -> AdminError:
 
 
 def for_stream(resources: ServerResources, group: int) -> Ending:
-    """The ending for a mount whose volume is in another group. Clients of 0.2 follow `leader`."""
+    """The ending for a mount whose volume is in another group."""
     there = addresses.of_group(resources, group)
     detail = f"the volume is not here; ask Raft group {there.group}"
-    return Ending(End.UNAVAILABLE, REASON, detail, leader=there.client[0], referral=there.client)
+    return Ending(End.UNAVAILABLE, REASON, detail, referral=there.client)
 
 
 def for_attach(resources: ServerResources, raw: bytes, caller: Caller) -> Ending | None:

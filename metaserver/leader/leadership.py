@@ -17,7 +17,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import reads
-from keelfs.core.cluster import claims, formats, mirror, succession
+from keelfs.core.cluster import claims, mirror, succession
 from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -88,10 +88,7 @@ class Leadership:
 
     def may_proxy(self) -> bool:
         """Whether nodes that do not lead may serve mounts."""
-        store = self._resources.store
-        if self.cluster is None or self._closed is not None:
-            return False
-        return formats.of_state(store) >= formats.PROXIES and mirror.find(store) is None
+        return self.cluster is not None and self._closed is None and mirror.find(self._resources.store) is None
 
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None:
         """The handler for streams that any node may serve. `if_in_use`: only if it has some."""

@@ -49,7 +49,7 @@ _Collected = tuple[meta_pb2.Lease, list[Inode]]
 
 
 def _with_records(found: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
-    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), loads=True, partial=is_partial)
+    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), partial=is_partial)
 
 
 def _grant_allows(stream: Stream, inode: Inode) -> bool:
@@ -154,7 +154,6 @@ class Lessor:
         if (
             not stream.leases
             or stream.is_uncached
-            or (self.admission.limits_owners(volume) and not stream.reserves_owners)
             or not directory.is_dir
             or not _grant_allows(stream, directory)
             or table.count(session) >= HELD_MAX

@@ -28,6 +28,7 @@ from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
 from keelfs.protos import meta_pb2
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.raft.answers import settle
 
 REPORT: Final[int] = meta_pb2.Recall.REPORT
@@ -363,7 +364,7 @@ class LeaseTable:
         now_s = self._clock()
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
-            horizon_s = now_s - (0.0 if session is None else session.lease_s)
+            horizon_s = now_s - LEASE_S
             is_silent = session is None or session.heard_s <= horizon_s  # then its lease period is over: it uses no lease
             if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])

@@ -35,7 +35,6 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
-from keelfs.protos.lease_times import LEASE_S
 
 #: Answered here too, for the inodes of a mounted snapshot.
 _OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_block"}
@@ -128,7 +127,6 @@ class ProxiedSession:
 
     def __init__(self, proxy: Proxy, session: LiveSession, channel: Channel | None, attached: meta_pb2.Attached | None) -> None:
         self.session: Final = session
-        session.lease_s = LEASE_S  # that of the link, even if release 0.2 has promised more
         self.stream: Stream | None = None
         #: The mount may hold directories, or has not told the leader yet that its old caches are gone. So it renews there.
         self.may_lease = attached is not None and not attached.snapshot
@@ -159,7 +157,7 @@ class ProxiedSession:
             own = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
             attached.CopyFrom(self._attached)
             attached.cached_opens, attached.renews, attached.uncached = own.cached_opens, own.renews, own.uncached
-        attached.proxied, attached.lease_s = True, int(self.session.lease_s)
+        attached.proxied = True
 
     def join(self, stream: Stream) -> None:
         self.stream = stream

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from keelfs.base.log import get_logger
 from keelfs.core import keys, machine, reads, volumes
-from keelfs.core.cluster import formats, succession
+from keelfs.core.cluster import succession
 from keelfs.core.entry import Entry, Item, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -70,8 +70,7 @@ class Proposal(NamedTuple):
 class StateCapture:
     """Implements keelfs.raft.api.Capture."""
 
-    def __init__(self, view: View, state_format: int) -> None:
-        self._is_copy = state_format >= formats.COPIES
+    def __init__(self, view: View) -> None:
         self._view: View | None = view
         self.index: Final = view.index
         self.digest: Final = view.digest
@@ -87,7 +86,7 @@ class StateCapture:
         try:
             if view is None:
                 raise StoreClosed("the capture was closed")
-            yield from view.copy() if self._is_copy else state_stream.encode(view.pairs())
+            yield from view.copy()
         except StoreError as error:
             raise _os_error(error) from error
         finally:
@@ -253,8 +252,7 @@ class Applier:
         if len(self._captures) >= CAPTURES_MAX:
             raise OSError(errno.EBUSY, f"{CAPTURES_MAX} state images are being taken already")
         try:
-            state_format = formats.of_state(self._store)
-            capture = StateCapture(self._store.view(), state_format)
+            capture = StateCapture(self._store.view())
         except StoreError as error:
             raise _os_error(error) from error
         self._captures.append(capture)

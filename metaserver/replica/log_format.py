@@ -102,9 +102,7 @@ def _loaded_node(m: dump_pb2.Node) -> LoadedNode:
 
 def _grow_clone(m: raft_pb2.GrowClone) -> ops.Op:
     pieces = tuple([_clone_piece(piece) for piece in m.pieces])
-    return ops.GrowClone(
-        m.session, m.seq, m.volume_id, m.numbers, m.at, pieces, tuple([(one.slice, one.data) for one in m.inline])
-    )
+    return ops.GrowClone(m.session, m.seq, m.volume_id, m.numbers, m.at, pieces)
 
 
 def _clone_piece(m: raft_pb2.ClonePiece) -> ClonePiece:
@@ -167,8 +165,6 @@ def _write_grow_clone(m: raft_pb2.GrowClone, op: ops.GrowClone) -> None:
             piece.xattrs.add(name=attribute, value=value)
         for index, extents in chunks:
             piece.chunks.add(index=index, extents=extents)
-    for slice_id, data in op.inline:
-        m.inline.add(slice=slice_id, data=data)
 
 
 def _write_mirror_record(m: raft_pb2.MirrorRecord, op: ops.MirrorRecord) -> None:

@@ -21,7 +21,6 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.core.cluster import formats
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
@@ -99,11 +98,8 @@ class SelfVerification:
         """Cancel all tasks and wait for them."""
         await self._reporting.close()
 
-    def _has_ranges(self) -> bool:
-        return formats.of_state(self._store) >= formats.KEY_RANGES
-
     def _ranges(self) -> int:
-        return self._store.stat().entries // marks.RANGE_KEYS + 1 if self._has_ranges() else 1
+        return self._store.stat().entries // marks.RANGE_KEYS + 1
 
     async def _report(self, index: int) -> None:
         try:
@@ -122,7 +118,7 @@ class SelfVerification:
 
     async def _verify(self) -> None:
         clock, after = asyncio.get_running_loop().time, self._after
-        payload = marks.encode(marks.KeyRange(after, is_periodic=True)) if self._has_ranges() else marks.PERIODIC_WHOLE
+        payload = marks.encode(marks.KeyRange(after, is_periodic=True))
         began_s = clock()
         try:
             index = await self._cluster.propose_marker(payload)

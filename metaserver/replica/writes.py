@@ -83,7 +83,7 @@ def _size(waiting: _Waiting) -> int:
     if request is not None:
         return len(request)
     if type(op) is ops.GrowClone:
-        return clone_walk.logged_bytes(op.pieces, op.inline)
+        return clone_walk.logged_bytes(op.pieces)
     if type(op) is ops.ReceiveVolume:
         return sum(map(len, chain(op.keys, op.values, op.deleted)))
     return len(op.encoded) if type(op) is ops.LoadNodes else 64

@@ -34,7 +34,6 @@ from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.permits import CHANGED, Permits, denied
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
 from keelfs.metaserver.session.stalls import Stalls
-from keelfs.metaserver.settings import encodings_in
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -48,7 +47,6 @@ _RESUME_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
-_DECODES: Final = {"compression": 1, "encryption": 2}  # what a volume with this setting needs of `Attach.decodes`
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
@@ -170,10 +168,6 @@ class Attachments:
         self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, grant: Grant, sessions_max: int
     ) -> Attachment:
         volume = self._volume(attach.volume)
-        # An older client would write plain data, or take an encrypted spill for a file's contents.
-        if any(attach.decodes < _DECODES[name] for name in encodings_in(volume.settings_json)):
-            detail = f"volume {volume.name!r} is compressed or encrypted, and this client is too old for that; upgrade it"
-            raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if attach.subdir and not attach.session and not attach.diagnostic:
             await self.admission.reach(volume, attach.subdir)
         outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)

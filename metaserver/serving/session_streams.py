@@ -25,7 +25,7 @@ from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import catalog, formats, mirror
+from keelfs.core.cluster import catalog, mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, LeaveVolume, Result, RevokeGrant, SetLock, SetPlace, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -55,7 +55,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
-from keelfs.protos.lease_times import CACHED_S
+from keelfs.protos.lease_times import CACHED_S, LEASE_S
 from keelfs.protos.meta_pb2 import End, Notification
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
@@ -480,7 +480,6 @@ class SessionStreams:
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
         stream.leases = attach.leases and wants_cache and forwarded is None and not stream.snapshot
-        stream.reserves_owners = attach.reserves_owners
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
         return stream
@@ -512,9 +511,7 @@ class SessionStreams:
         attached.resumed = resumed
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
-        attached.creates_files = stream.leases and formats.of_state(self._txn) >= formats.BATCHES
-        attached.lease_s = int(session.lease_s)
-        stream.lease_ends_s = self._resources.clock() + session.lease_s
+        stream.lease_ends_s = self._resources.clock() + LEASE_S
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(self._txn, volume.id, self._resources.cluster_id())
@@ -543,7 +540,7 @@ class SessionStreams:
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
         session.is_searching = False
-        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else session.lease_s)
+        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else LEASE_S)
         if (forwarded := self._forwarded.get(stream)) is not None:
             forwarded.hear(frame)
         if frame.leaves:

@@ -132,7 +132,7 @@ class Budgets:
         for throttle, own in by_client.items():
             session, now_s = self.sessions.get(own[0].session), self.clock()
             could_cache = throttle.uncached_until_s <= now_s
-            delay_s = throttle.delayed(seconds * LEASE_S / (session.lease_s if session is not None else LEASE_S), now_s)
+            delay_s = throttle.delayed(seconds, now_s)
             if delay_s <= DELAY_MAX_S:
                 continue
             if could_cache:

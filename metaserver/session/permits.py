@@ -37,7 +37,6 @@ from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
-from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
 
 REVIEW_S: Final = 1.0
@@ -79,7 +78,7 @@ class Permits:
         try:
             limit = grants.decode(client.grant_json)
         except FsError as error:
-            raise Denied(f"the mirror must say whom it serves, but {error.detail}; upgrade the mirror") from error
+            raise Denied(f"the mirror must say whom it serves, but {error.detail}") from error
         return Caller(
             client.identity,
             client.address,
@@ -149,8 +148,7 @@ class Permits:
         except Denied as refusal:
             return denied(refusal)
         if 0 < permit.caller.expires_s <= (now_s := self.policy.clock()):
-            renewal_s = RENEWAL_S + max(session.lease_s - LEASE_S, 0.0)
-            is_given_up = session.stream is None and permit.caller.expires_s + renewal_s <= now_s
+            is_given_up = session.stream is None and permit.caller.expires_s + RENEWAL_S <= now_s
             return denied(Denied("its certificate or token has expired")) if is_given_up else LAPSED
         if not self.policy.trust.accepts(permit.caller.certificate):
             return UNTRUSTED

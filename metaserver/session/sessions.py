@@ -33,7 +33,6 @@ from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.limits.owners import leaves_reserve
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
@@ -83,7 +82,6 @@ class LiveSession:
         "is_searching",
         "is_transient",
         "is_vouched",
-        "lease_s",
         "opened_index",
         "permit",
         "process",
@@ -103,7 +101,6 @@ class LiveSession:
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
-        self.lease_s = lease_period.of_secret(record.secret)
         self.client = record.client
         self.opened_index = record.opened_index
         self.identity = record.identity
@@ -129,11 +126,6 @@ class LiveSession:
     def certificate(self) -> Verified | None:
         """That authenticated its last stream at this leader."""
         return self.permit.caller.certificate if self.permit is not None else None
-
-    @property
-    def idle_s(self) -> float:
-        """The silence after which a new session may replace this one. A long lease must be over by then."""
-        return max(IDLE_S, self.lease_s) if lease_period.is_long(self.secret) else IDLE_S
 
     def require_current(self, attach: Attach) -> None:
         """Raise AttachRefused if the attach belongs to a search that is over, or to an earlier process. A busy node may take
@@ -194,7 +186,7 @@ class Sessions:
                 self.dormant.add(record)
                 continue
             self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
-            self._by_secret[lease_period.random_part(record.secret)] = record.session
+            self._by_secret[record.secret] = record.session
             self._awaited += 1
         if not self._awaited:
             self._on_all_back()
@@ -277,8 +269,8 @@ class Sessions:
     async def wake(self, number: int, secret: bytes, permit: Permit, limits: Sequence[SessionLimit]) -> None:
         """Open a session again if it is dormant and the client's own; `resume` tells whether it is open then. Raises
         AttachRefused, ReplicationError."""
-        random, identity = lease_period.random_part(secret), permit.caller.identity
-        while (under_way := self._opening.get(random)) is not None:
+        identity = permit.caller.identity
+        while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         if (live := self._live.get(number)) is not None and live.closing and not live.fenced:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
@@ -288,7 +280,7 @@ class Sessions:
         if number in self.dormant.closing:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         if hmac.compare_digest(record.secret, secret):
-            async with self._admitting(random, Occupant(identity, record.volume, permit), limits, replaces=True):
+            async with self._admitting(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
                 await self._writes.call(
                     ops.OpenSession(record.volume, record.root, b"", record.client, record.identity, number)
                 )
@@ -335,9 +327,8 @@ class Sessions:
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
             return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
-        wait_s = max((one.idle_s for one in opened), default=IDLE_S)
         detail = (
-            f"{why}, and each mount, clone and compact takes one; end one, wait {wait_s:g} s if one has crashed, "
+            f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
             "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
         )
         raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
@@ -361,7 +352,7 @@ class Sessions:
         return next((one for one in silent if not self._is_needed(one)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
-        return self.silent_s(session) > session.idle_s
+        return self.silent_s(session) > IDLE_S
 
     @property
     def handlers(self) -> Handlers:
@@ -385,9 +376,8 @@ class Sessions:
         if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
         self._live[number] = self._unproxied[number] = LiveSession(record, self._clock(), awaited=False)
-        random = lease_period.random_part(record.secret)
-        self._by_secret[random] = number
-        if (admitted := self._admitted.pop(random, None)) is not None:
+        self._by_secret[record.secret] = number
+        if (admitted := self._admitted.pop(record.secret, None)) is not None:
             self._live[number].permit = admitted.permit
         if item.op.wakes:
             self.dormant.remove(number)
@@ -509,12 +499,10 @@ class Sessions:
 
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)
-        return record is not None and lease_period.random_part(record.secret) in self._opening
+        return record is not None and record.secret in self._opening
 
     def _is_overdue(self, session: LiveSession) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()
-        if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
-            ttl_s = max(ttl_s, session.lease_s)
         is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
@@ -531,7 +519,7 @@ class Sessions:
     def _remove(self, session: LiveSession) -> None:
         self._live.pop(session.id, None)
         self._unproxied.pop(session.id, None)
-        self._by_secret.pop(lease_period.random_part(session.secret), None)
+        self._by_secret.pop(session.secret, None)
         session.stream = None
         self._on_closed(session)
         self._is_back(session)

@@ -104,13 +104,12 @@ class Stream(Outbox):
         self.cached_opens = False  # the client may open a file before it sends Open
         self.snapshot = 0  # the number of the snapshot that the session's root is in
         self.leases = False  # the client may hold directories exclusively
-        self.reserves_owners = False  # also under quotas of users and groups
         self.collected_until_s = 0.0  # until then, its share of time for granting leases is used up (lease/lessor.py)
         self.free_until_s = 0.0  # until then, it has used up its free frames (serving/session_streams.py)
 
     def make_way(self, process: int) -> None:
-        """End, because this process has attached a newer stream. Release 0.2 sends 0, and knows only REPLACED."""
-        self.end(TAKEN_OVER if self.process and not 0 < process <= self.process else REPLACED)
+        """End, because this process has attached a newer stream."""
+        self.end(TAKEN_OVER if process > self.process else REPLACED)
 
     def awaited_until_s(self, now_s: float) -> float:
         """Until when a change of this moment waits for the client's acknowledgement."""

@@ -8,8 +8,8 @@ checkpointer  when layers go down, and what the server must know about that
 residency     reads that raise instead of waiting for the disk
 prefetcher    threads that wait for the disk in place of the event loop
 view          the state as of one index, while it goes on changing
-state_stream  the state as bytes: in state images, and to be compared
-state_copy    the state as LMDB copies it: in state images, from format 8 on
+state_stream  the state as bytes: to be compared, and in images of a store without a file
+state_copy    the state as LMDB copies it: in state images
 spool         what checkpoints write while another process scans the state
 room          how much of the disk readers and copies may take
 incoming      another state, until it takes the place of this one

@@ -1,6 +1,6 @@
 """Digests of key ranges at marked indexes, for comparing replicas.
 
-From format 8 on, a marker names a range: a number of keys behind a given one. So no digest takes long or holds pages for long,
+A marker names a range: a number of keys behind a given one. So no digest takes long or holds pages for long,
 however large the state is. Any other marker means the whole state.
 
 A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
@@ -30,9 +30,6 @@ MARKS_MAX: Final = 16
 WAITING_MAX: Final = 3
 RANGE_KEYS: Final = 100_000
 
-#: The periodic marker before format 8.
-PERIODIC_WHOLE: Final = b"self-verification"
-
 _RANGE: Final = struct.Struct(">6s?I")  # the word, whether it is periodic, the number of keys; then the key
 _WORD: Final = b"range:"
 
@@ -51,7 +48,7 @@ def encode(wanted: KeyRange) -> bytes:
 def decode(payload: bytes) -> KeyRange:
     """The range that a marker names."""
     if not payload.startswith(_WORD) or len(payload) < _RANGE.size:
-        return KeyRange(b"", payload == PERIODIC_WHOLE)
+        return KeyRange(b"")
     _, is_periodic, keys = _RANGE.unpack_from(payload)
     return KeyRange(payload[_RANGE.size :], is_periodic, keys)
 

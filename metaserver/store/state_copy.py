@@ -1,4 +1,4 @@
-"""The state as LMDB copies it: what state images contain from format 8 on. No Python code runs for a key of the file.
+"""The state as LMDB copies it: what state images contain. No Python code runs for a key of the file.
 
     SEPARATOR   the compacted data file of a checkpoint, in whole pages   SEPARATOR   the changes since that checkpoint
 

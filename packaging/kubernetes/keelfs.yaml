@@ -997,7 +997,7 @@ spec:
             - sh
             - -c
             - keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost
-              --timeout 30s
+              --timeout 30s --no-wait-for-groups
           failureThreshold: 100000
           periodSeconds: 2
           timeoutSeconds: 90

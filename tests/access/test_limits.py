@@ -30,7 +30,6 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
-from tests.long_leases import open_with_long_leases
 from tests.metaserver.stream_peer import Peer, channel, ino_of
 
 
@@ -145,14 +144,6 @@ async def test_the_sessions_of_a_grant(tmp_path: Path, monkeypatch: pytest.Monke
         assert await attach_many(site, "two", 1)
         assert live(site, first) is None
         assert not await attach_many(site, "two", 1)
-
-
-async def test_a_refusal_says_how_long_a_crashed_mount_in_a_crowd_counts(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    open_with_long_leases(monkeypatch)
-    await site.grant("one", sessions=1)
-    await site.client("one").peer(acknowledges=True)
-    with pytest.raises(Disconnected, match="wait 20 s if one has crashed"):
-        await site.client("one").peer()
 
 
 async def test_the_sessions_of_another_grant_do_not_count(site: Site) -> None:

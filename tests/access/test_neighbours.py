@@ -24,7 +24,7 @@ from tests.access.intruder import Intruder, intrude
 from tests.access.test_ways_out import Scene
 from tests.metaserver.stream_peer import ino_of
 
-LEASES = {"leases": True, "acknowledges": True, "reserves_owners": True}
+LEASES = {"leases": True, "acknowledges": True}
 MIB = 1 << 20
 HOUR_NS = 3600 * 10**9
 

@@ -14,7 +14,6 @@ from keelfs.admin.node.cluster_view import stall_warnings
 from keelfs.cli.commands import status
 from keelfs.core import entry as ops
 from keelfs.core import machine
-from keelfs.core.cluster import formats
 from keelfs.metaserver.limits import throttle, watchdog
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
@@ -121,7 +120,7 @@ def test_a_costly_entry_is_applied_once_in_steps_that_nobody_sees(monkeypatch: p
         applier = Applier(store, may_pause=may_pause)
         made = applier.apply(1, 1, b"", Proposal(1, (ops.Item(0, 0, 0, ops.CreateVolume("vol", "{}", 0, 0, 0o755)),)))[0]
         take = wire.accept(pb.Request(create_snapshot=pb.CreateSnapshot(ino=made.inode.ino, name=b"s")), "create_snapshot")
-        first = tuple([ops.Item(0, 0, 0, op) for op in (ops.RaiseFormat(formats.SNAPSHOTS), take) if snapshot])
+        first = (ops.Item(0, 0, 0, take),) if snapshot else ()
         assert not any(one.errno for one in applier.apply(2, 1, b"", Proposal(2, first, made.first)))
         raws = [pb.Request(mkdir=pb.MkDir(parent=made.inode.ino, name=b"%d" % at)) for at in range(20)]
         entry = Proposal(3, tuple([ops.Item(0, 0, 0, wire.accept(one, "mkdir")) for one in raws]), made.first)

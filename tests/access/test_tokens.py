@@ -32,11 +32,10 @@ from keelfs.metaserver.session import permits
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import TOKEN_BYTES_MAX
-from keelfs.protos.lease_times import LEASE_MAX_S
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client, make_missing
 from tests.access.granted import Site, secured
 from tests.logs import capture_logs
-from tests.long_leases import open_with_long_leases
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
 
@@ -293,16 +292,15 @@ async def test_tokens_stay_valid_when_the_clock_jumps(holder: Holder, monkeypatc
     await holder.attach(signed(holder.certs))
 
 
-async def test_a_session_outlasts_its_token_by_its_longer_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_session_outlasts_its_token_by_its_lease(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
     """L1. A mount that is cut off still uses its directories."""
-    open_with_long_leases(monkeypatch)
     server, expires_s = holder.site.server, int(time.time()) + 600
     peer = await holder.attach(signed(holder.certs, exp=expires_s), acknowledges=True)
     session = server.leader_state.sessions.get(peer.attached.session)
     await peer.lookup(b"name")
     await peer.close()
     await until(lambda: session.stream is None)
-    for late_s, is_closed in ((LEASE_MAX_S, False), (LEASE_MAX_S + permits.RENEWAL_S, True)):
+    for late_s, is_closed in ((LEASE_S, False), (permits.RENEWAL_S, True)):
         monkeypatch.setattr(server.policy, "clock", lambda late_s=late_s: expires_s + late_s)
         server.leader_state.streams.review_name("team")
         assert session.fenced == is_closed

@@ -18,9 +18,8 @@ from keelfs.metaserver.activity.mount_reports import Moment, Sums
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import limit_survey
 from keelfs.metaserver.lease import table
-from keelfs.metaserver.serving import leader_activity
+from keelfs.metaserver.serving import leader_activity, session_streams
 from keelfs.metaserver.serving.leader_activity import Load
-from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
 from keelfs.raft.log import atomic_file
@@ -73,7 +72,8 @@ async def test_rates_and_latencies_by_volume(tmp_path):
 
 async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, monkeypatch):
     monkeypatch.setattr(table, "SLOW_RECALL_S", 0.05)
-    monkeypatch.setattr(lease_period, "LEASE_S", 600)
+    monkeypatch.setattr(table, "LEASE_S", 600)
+    monkeypatch.setattr(session_streams, "LEASE_S", 600)
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.server.leader_state.background.limit_survey.look()
         holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()

@@ -1,4 +1,4 @@
-"""Reading only the names with a prefix, from new servers and from those of 0.2."""
+"""Reading only the names with a prefix."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.fuse
 
 
 @pytest.fixture
-def asked(here: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> list[pb.ReadDir]:
-    """The listings that are sent. With the parameter "0.2", they lose the field that such a server does not know."""
+def asked(here: Path, monkeypatch: pytest.MonkeyPatch) -> list[pb.ReadDir]:
+    """The listings that are sent."""
     (here / "a").mkdir()
     for name in ("b", "a0", "a.txt", "a/x", "A", "a-"):
         (here / name).touch()
@@ -26,8 +26,6 @@ def asked(here: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRe
 
     def noted(self: MetaClient, one: pb.Request, *more: Any, **options: Any) -> Any:
         if one.HasField("readdir"):
-            if getattr(request, "param", "") == "0.2":
-                one.readdir.ClearField("from_name")
             sent.append(one.readdir)
         return read(self, one, *more, **options)
 
@@ -36,19 +34,9 @@ def asked(here: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRe
     return sent
 
 
-@pytest.mark.parametrize("asked", ["new", "0.2"], indirect=True)
 def test_scandir_with_a_prefix(asked: list[pb.ReadDir], volume: keelfs.Volume) -> None:
     for prefix, names in (("a", ["a-", "a.txt", "a", "a0"]), ("a.", ["a.txt"]), ("a/", []), ("c", [])):
         assert [one.name for one in volume.scandir(prefix=prefix) if one.stat()] == names
-
-
-@pytest.mark.parametrize("asked", ["0.2"], indirect=True)
-def test_a_directory_that_is_too_large_to_sort_needs_new_servers(
-    asked: list[pb.ReadDir], volume: keelfs.Volume, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(entries, "_SORTED_MAX", 5)
-    with pytest.raises(OSError, match="upgrade them"):
-        volume.scandir(prefix="a")
 
 
 def test_a_glob_reads_only_the_names_with_its_beginning(asked: list[pb.ReadDir], url: str) -> None:

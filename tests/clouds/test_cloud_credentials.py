@@ -18,6 +18,7 @@ from keelfs.admin.node import bucket_keys
 from keelfs.cli.commands.volume import _sources
 from keelfs.client.blocks.url_source import Urls
 from keelfs.client.data.presigned import PresignedStore
+from keelfs.core.data import sources
 from keelfs.csi.node import credentials as node
 from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
@@ -27,7 +28,7 @@ from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.connection import Connection
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
-from keelfs.objects.volume_settings import VolumeSettings, stored_source
+from keelfs.objects.volume_settings import VolumeSettings
 from tests.clouds.fake_store import Call, FakeStore, google_key
 from tests.integration.object_servers import KEY, SECRET
 
@@ -192,13 +193,12 @@ def test_a_token_needs_tls(connect: Connect, url: str) -> None:
         connect(url).probe()
 
 
-def test_a_source_in_any_cloud_is_stored_as_version_0_2_accepts_it() -> None:
-    urls = ("s3://b/p?region=x", "gs://b/p", "az://b/p?account=name")
-    stored = list(map(stored_source, urls))
-    assert all(one.startswith("s3://") for one in stored)
-    assert VolumeSettings.parse(json.dumps({"store": "s3://b", "sources": stored})).sources == urls
+def test_a_source_may_be_in_any_cloud() -> None:
+    urls = ["s3://b/p?region=x", "gs://b/p", "az://b/p?account=name"]
+    stored = sources.checked({"store": "s3://b", "sources": urls})
+    assert list(VolumeSettings.parse(json.dumps(stored)).sources) == urls
 
 
 def test_a_source_does_not_replace_one_of_the_same_name_in_another_cloud() -> None:
     volume = mock.Mock(settings_json=json.dumps({"store": "s3://b", "sources": ["s3://lake/p"]}))
-    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", stored_source("gs://lake/p")]
+    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", "gs://lake/p"]

@@ -18,7 +18,7 @@ from test_core_snapshot_machine import Run
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
-from keelfs.core.cluster import catalog, formats, move_keys, moves
+from keelfs.core.cluster import catalog, move_keys, moves
 from keelfs.core.cluster.catalog import How
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.data import extents
@@ -47,7 +47,6 @@ class Group:
         self.now_ns = 1000 * SECOND
         self.departure: Departure | None = None
         self.entries: list[Entry] = []
-        self.serve(e.RaiseFormat(formats.NEWEST))
         self.serve(e.JoinCatalog(number, ()))
 
     def apply(self, items: tuple[Item, ...], volume: int) -> list[Result]:

@@ -1,16 +1,13 @@
-"""A clone step by step, as a leader of format 7 makes it: from a copy of the state, whose slices may be freed meanwhile."""
+"""A clone step by step, from a copy of the state. As with a deleted snapshot, its slices may be freed meanwhile."""
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Iterator
 from itertools import islice
 
 from core_world import DictTxn, World
 
 from keelfs.core import entry as e
-from keelfs.core import keys
-from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import ClonePiece, Ino
 from keelfs.core.tree import clone_admission, clone_walk
@@ -42,11 +39,6 @@ class StagedClone:
             return None
         op = e.GrowClone(self.world.session, self.seq, self.world.volume, self.numbers, self.used, batch)
         result = self.world.serve(op)
-        if result.errno == errno.ENODATA:
-            held = [one for piece in batch for _, chunk in piece.chunks for one in extents.slices(chunk) if one.inline]
-            inline = {one.slice: self.view.data[keys.inline(one.slice)] for one in held}
-            op = e.GrowClone(op.session, op.seq, op.volume, op.numbers, op.at, batch, tuple(inline.items()))
-            result = self.world.serve(op)
         self.used = result.count
         return result
 

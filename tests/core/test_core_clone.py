@@ -14,7 +14,6 @@ from staged_clone import StagedClone
 
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
-from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Result
 from keelfs.core.errors import FsError
@@ -237,7 +236,10 @@ class Clones(RuleBasedStateMachine):
         clone, expected, _ = self.clones[at]
         result = clone.grow(count)
         if result is not None:
-            assert result.errno == 0, result
+            if result.errno:
+                assert result.errno == errno.ENODATA, result
+                assert int(result.detail.split()[1]) not in self.used_slices()
+                self.clones.pop(at)[0].drop(2)
             return
         placed = clone.place()
         if placed.errno:
@@ -262,8 +264,10 @@ class Clones(RuleBasedStateMachine):
             return
         txn = self.world.txn
         assert invariants.check(txn) == []
-        used = {one.slice for _, value in txn.scan(keys.CHUNK) for one in extents.slices(value)}
-        assert not used & self.deleted
+        assert not self.used_slices() & self.deleted
+
+    def used_slices(self) -> set[int]:
+        return {one.slice for _, value in self.world.txn.scan(keys.CHUNK) for one in extents.slices(value)}
 
     def teardown(self) -> None:
         """The same log gives the same bytes."""
@@ -367,7 +371,6 @@ def top_of(clone: StagedClone) -> Ino:
 def test_a_copy_gets_no_name_inside_itself() -> None:
     """The cycle put the volume into quarantine."""
     world = with_files(1)
-    world.serve(e.RaiseFormat(formats.NEWEST))
     target = world.inode_of(e.MkDir(world.root, b"target", 0o755, 0, ROOT))
     clone = StagedClone(world, world.resolve("d"), target.ino, b"copy")
     clone.grow(9)
@@ -380,7 +383,6 @@ def test_a_copy_gets_no_name_inside_itself() -> None:
 @pytest.mark.parametrize("days", [0, 1])
 def test_a_file_that_a_client_has_removed_from_a_copy_gets_no_further_name(days: int) -> None:
     world = with_files(1)
-    world.serve(e.RaiseFormat(formats.NEWEST))
     world.serve(e.SetVolume(world.volume, f'{{"trash_days": {days}}}'))
     world.do(e.Link(world.resolve("d/f0"), world.resolve("d"), b"second", ROOT))
     clone = StagedClone(world, world.resolve("d"), world.root, b"copy")
@@ -392,7 +394,6 @@ def test_a_file_that_a_client_has_removed_from_a_copy_gets_no_further_name(days:
 
 def test_the_unfinished_copy_of_a_file_cannot_be_linked() -> None:
     world = with_files(1)
-    world.serve(e.RaiseFormat(formats.NEWEST))
     clone = StagedClone(world, world.resolve("d/f0"), world.root, b"copy")
     clone.grow(9)
     assert world.do(e.Link(top_of(clone), world.root, b"early", ROOT)).errno == errno.ENOENT

@@ -13,7 +13,6 @@ import pytest
 
 from keelfs.core import codec, invariants, keys
 from keelfs.core import entry as ops
-from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT, CreateFiles, Cred, Item, NewFile, NewSlice
 from keelfs.core.entry import SetAttrValid as V
 from keelfs.core.inode import acl, acl_store, inode_flags
@@ -38,7 +37,6 @@ class Scene:
         self.rng = rng
         capacity = rng.choice([0, 0, 0, 40_000])
         self.world = w = World(f'{{"inline_bytes": 100, "acl": true, "capacity_bytes": {capacity}}}')
-        w.serve(ops.RaiseFormat(formats.NEWEST))
         self.usual = [w.inode_of(ops.MkDir(w.root, b"%d" % n, 0o777, 0, ROOT)).ino for n in range(7)]
         plain, setgid, listed, long, flagged, closed, immutable = self.usual
         self.odd = [closed, immutable, w.inode_of(ops.Create(plain, b"taken", 0o644, 0, True, ROOT)).ino, Ino(999)]

@@ -11,7 +11,6 @@ from staged_clone import StagedClone
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, reads
-from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT
 from keelfs.core.errors import FsError
 from keelfs.core.inode import junctions
@@ -25,7 +24,6 @@ from keelfs.core.snapshots.namespace import WithSnapshots
 def world() -> World:
     """With the directories `up` and `empty`, and the volume `other` at `up/j`."""
     made = World()
-    made.serve(e.RaiseFormat(formats.GROUPS))
     for name in (b"up", b"empty"):
         made.do(e.MkDir(made.root, name, 0o777, 0, ROOT))
     assert not made.serve(e.SetJunction(made.resolve("up"), b"j", "other")).errno

@@ -10,7 +10,6 @@ from core_world import DictTxn, World
 
 from keelfs.core import entry as e
 from keelfs.core import name_order, reads
-from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT
 from keelfs.core.snapshots import view
 from keelfs.core.snapshots.namespace import WithSnapshots, list_of
@@ -20,9 +19,7 @@ LETTERS = b"\x01-.0a\xff"
 
 
 def new_world(**settings: int) -> World:
-    world = World(json.dumps(settings), DictTxn())
-    world.serve(e.RaiseFormat(formats.NEWEST))
-    return world
+    return World(json.dumps(settings), DictTxn())
 
 
 def pages(world: World, ino: int, start: bytes = b"", limit: int = 1000) -> list[tuple[list[bytes], bytes]]:

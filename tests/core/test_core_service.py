@@ -287,12 +287,13 @@ def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
     assert world.serve(e.DropClone(world.session, 1)) == Result(count=1)
 
 
-def test_a_clone_restores_an_inline_slice_that_was_freed_meanwhile() -> None:
-    script = after("create /f 0644; lease slices 1; write /f 0:0+5 1 5@0 inline")
+@pytest.mark.parametrize("write", ["0:0+5 1 5@0 inline", "0:0+8192 1"])
+def test_a_clone_fails_if_a_slice_was_freed_meanwhile(write: str) -> None:
+    script = after(f"create /f 0644; lease slices 1; write /f {write}")
     staged = StagedClone(script.world, script.ino("/f"), script.world.root, b"copy")
     script.run("truncate /f 0")
-    assert staged.run().errno == 0
-    assert script.run("extents /copy") == "0:0+5=1@0i"
+    assert staged.run().errno == errno.ENODATA
+    assert invariants.check(script.world.txn) == []
 
 
 def test_a_copy_gets_no_name_in_another_volume() -> None:

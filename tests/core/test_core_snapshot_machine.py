@@ -18,7 +18,6 @@ from dump_and_load import Loader, dumped
 
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
-from keelfs.core.cluster import formats
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item, Result
 from keelfs.core.inode import acl, ancestors, inode_flags
@@ -90,7 +89,6 @@ class Run:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.world = World(json.dumps({"inline_bytes": 64, "trash_days": seed % 2}))
-        self.world.serve(e.RaiseFormat(formats.NEWEST))
         self.copies: dict[int, Copy] = {}
         self.done: Counter[type] = Counter()
         leased = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))

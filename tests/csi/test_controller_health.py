@@ -57,8 +57,8 @@ async def test_a_claim_in_a_snapshot_is_not_missing_for_lack_of_a_quota(monkeypa
     assert not warned(api)
 
 
-async def test_a_condition_that_the_provisioner_of_0_2_has_left_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_condition_of_a_claim_that_is_healthy_again_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "_quotas", AsyncMock(return_value={"/claims/team/data": admin_pb2.Quota()}))
-    await health.check(api := api_with("team", conditions=[{"type": PROBLEM, "reason": "ProvisioningFailed"}]))
+    await health.check(api := api_with("team", conditions=[{"type": PROBLEM, "reason": "VolumeNearlyFull"}]))
     assert api.patch.call_args.args[3]["status"] == {"conditions": [{"type": PROBLEM, "$patch": "delete"}]}
     assert not warned(api)

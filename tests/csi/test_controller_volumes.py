@@ -178,25 +178,6 @@ async def test_read_only_claims_mount_their_snapshot_and_the_last_user_takes_it_
     assert {one for one in await scene.state() if not one.startswith((".trash", "k8s/other"))} == start - {".trash"}
 
 
-async def test_the_clones_that_0_2_made_as_snapshots_are_restored_and_deleted(scene: Scene) -> None:
-    made = await scene.create("pvc-a")
-    await scene.mkdir("k8s/.csi/snapshots")
-    for name in ("old", "begun"):
-        await scene.mkdir(f"k8s/.csi/snapshots/{name}")
-        record = f'{{"name":"{name}","source":"{made.volume_id}","path":"","terms":"","skip_trash":false}}'.encode()
-        ino = await scene.ino(f"k8s/.csi/snapshots/{name}")
-        await scene.change(setxattr=pb.SetXattr(ino=ino, name=b"trusted.keelfs.record", value=record))
-    await scene.mkdir("k8s/.csi/snapshots/old/data")
-    await scene.fill("k8s/.csi/snapshots/old/data/file", 8192)
-    for name, size in (("old", 8192), ("begun", 0)):
-        assert (await scene.call("CreateSnapshot", name=name, source_volume_id=made.volume_id)).snapshot.size_bytes == size
-    assert await scene.snapshots() == {"begun kubernetes"}
-    for name, fields in (("pvc-b", source("vol/k8s@old")), ("pvc-c", reading("vol/k8s@old"))):
-        assert await scene.paths((await scene.create(name, **fields)).volume_context["path"]) == {f"k8s/{name}/file"}
-    await scene.call("DeleteSnapshot", snapshot_id="vol/k8s@old")
-    assert await scene.stat("k8s/.csi/snapshots/old") is None
-
-
 async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     cut = {"name": "s", "source_volume_id": (await scene.create("pvc-a")).volume_id}
     await scene.mkdir("k8s/pvc-a/.snapshots")
@@ -205,8 +186,8 @@ async def test_a_refused_snapshot_names_the_remedy_and_leaves_nothing(scene: Sce
     with pytest.raises(grpc.aio.AioRpcError, match=r"named \.snapshots at its top; rename it"):
         await scene.call("CreateSnapshot", **cut)
     monkeypatch.setitem(machine.OPS, CreateSnapshot, machine.OPS[CreateSnapshot]._replace(since=formats.NEWEST + 1))
-    for name, words in (("admin", "needs a state of format"), ("old", "--snapshots")):
-        with pytest.raises(grpc.aio.AioRpcError, match=f"{words}.*keelfs cluster finalize"):
+    for name, words in (("admin", "needs a state of format.*keelfs cluster finalize"), ("old", "--snapshots")):
+        with pytest.raises(grpc.aio.AioRpcError, match=words):
             await scene.call("CreateSnapshot", **cut, secrets=scene.secret(name))
     assert await scene.state() == before
 

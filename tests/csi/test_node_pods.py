@@ -99,7 +99,7 @@ async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_an
     assert node.reconciler.trouble is None
 
 
-async def test_a_pod_of_version_0_2_gets_its_weight_while_its_successor_waits(node: FullNode, tmp_path: Path) -> None:
+async def test_an_earlier_pod_gets_its_weight_while_its_successor_waits(node: FullNode, tmp_path: Path) -> None:
     uid = UID.replace("a", "b")
     weight = put(tmp_path / f"kubepods/burstable/pod{uid}/cpu.weight", "1\n")
     node.has_placeholder, node.record.pod, node.pods["old"] = False, "old", {"metadata": {"uid": uid}, "status": {}}

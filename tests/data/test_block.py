@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 
 import pytest
 from blake3 import blake3
@@ -107,18 +108,12 @@ def test_known_bytes() -> None:
     assert block.prove(data, _block(9)) == (hashlib.sha256(hashes + data[9:]).digest(), hashes)
 
 
-def test_an_object_of_version_0_2_keeps_its_digest() -> None:
-    data, hashes = _known(0, "84b88400"), hashlib.sha256(b"123456789").digest()
-    assert block.decode(data, _block(9)) == b"123456789"
-    assert block.prove(data, _block(9)) == (hashlib.sha256(hashes + data[9:]).digest(), hashes)
-    for trailer in (block.parse_trailer(data, _block(9)), block.plain_layout(data, 9)):
-        assert block.verify_by_hashes(trailer, hashes, 0, 1, memoryview(data)) == b"123456789"
-
-
-def test_an_unknown_kind_of_hash_proves_nothing() -> None:
-    data = _known(2, "")
-    with pytest.raises(BlockCorrupt, match="newer"):
-        block.prove(data + crc32c(data[9:]).to_bytes(4, "little"), _block(9))
+@pytest.mark.parametrize("kind", [0, 2])
+@pytest.mark.parametrize("use", [block.decode, block.prove])
+def test_an_unknown_kind_of_hash_is_refused(kind: int, use: Callable[[bytes, BlockId], object]) -> None:
+    data = _known(kind, "")
+    with pytest.raises(BlockCorrupt, match=f"hashes of kind {kind}"):
+        use(data + crc32c(data[9:]).to_bytes(4, "little"), _block(9))
 
 
 @pytest.mark.parametrize(

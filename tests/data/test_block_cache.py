@@ -72,7 +72,7 @@ class Site:
         return "".join(sorted(path.name for path in self.directory.glob("blocks/**/*") if path.is_file()))
 
     def plant(self, folders: int, each: int) -> None:
-        """Files without a record of them, as version 0.2 has left them."""
+        """Files without a record of them."""
         for folder in range(folders):
             (top := Path(directory_of(self.directory, "id"), f"v/chunks/0/{folder}")).mkdir(parents=True)
             for number in range(each):
@@ -392,10 +392,8 @@ def test_the_cache_does_not_fill_the_node_and_yields_to_others(
 # options
 
 
-def test_the_options_are_parsed(tmp_path: Path) -> None:
+def test_the_options_are_parsed() -> None:
     assert parse_directories("/a:b:/a") == (Path("/a"), Path("b").absolute())
-    (old := tmp_path / "cache-12:30").mkdir()
-    assert parse_directories(str(old)) == (old,)
     assert [parse_free_share(text) for text in ("0", "0%", "12.5%")] == [0, 0, 0.125]
     for parse, text in ((parse_directories, "/a:"), *((parse_free_share, text) for text in ("0.1", "10", "100%", "-1%"))):
         with pytest.raises(ClientError):

@@ -280,7 +280,7 @@ def test_no_change_can_lose_a_data_key() -> None:
         assert refused.value.errno == code
 
 
-async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path: Path) -> None:
+async def test_compression_may_begin_under_a_mount_but_encryption_may_not(tmp_path: Path) -> None:
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
 
         async def refusal(**changes: object) -> str:
@@ -290,18 +290,11 @@ async def test_a_change_waits_for_the_format_and_keeps_old_clients_out(tmp_path:
                 return str(error.details())
             return ""
 
-        await harness.peer(decodes=0)
+        await harness.peer()
         assert "unmount them first" in await refusal(encryption=Encryption.new(OLD).describe())
         assert "must be one of" in await refusal(compression="gzip")
         assert not await refusal(compression="none")
-        await harness.peer(decodes=0)
         assert not await refusal(compression="lz4")
-        with pytest.raises(Disconnected, match="too old"):
-            await harness.peer(decodes=0)
-        await harness.peer(decodes=1)
-        await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
-        with pytest.raises(Disconnected, match="too old"):
-            await harness.peer(volume="secret", decodes=1)
 
 
 @pytest.mark.skipif(not Path("/proc/sys/kernel/core_pattern").read_text().startswith("core"), reason="core files go elsewhere")

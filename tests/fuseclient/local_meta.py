@@ -132,7 +132,7 @@ class LocalMeta:
 
     def _attach(self) -> None:
         attach = self.session.attach("vol", b"", "test")
-        attach.leases = attach.reserves_owners = self._leases
+        attach.leases = self._leases
         beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
         with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
             self._live, self._stream = _outcome(beginning)

@@ -131,20 +131,20 @@ async def test_members_that_disagree_about_encryption_use_the_store_and_say_so_o
     assert not asked
 
 
-async def test_a_member_of_version_0_2_costs_no_timeout_and_one_line_in_the_log(scene: Scene) -> None:
+async def test_a_member_with_another_protocol_costs_no_timeout_and_one_line_in_the_log(scene: Scene) -> None:
     owner, reader = await scene.group(1, 0)
 
-    async def as_in_0_2(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
+    async def hang_up(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
         await source.readexactly(56)
         target.close()
 
-    with contextlib.closing(await asyncio.start_server(as_in_0_2, "127.0.0.1", 0)) as old, capture_logs() as lines:
+    with contextlib.closing(await asyncio.start_server(hang_up, "127.0.0.1", 0)) as old, capture_logs() as lines:
         reader.membership.placement = Placement([entry_of(owner)._replace(port=old.sockets[0].getsockname()[1])])
         assert [await scene.reads(reader, scene.stored(100)) for _ in range(3)] == [False] * 3
-    assert ["KeelFS 0.2, upgrade it" in line["why"] for line in lines] == [True]
+    assert len(lines) == 1
 
     source, target = await asyncio.open_connection(entry_of(owner).host, entry_of(owner).port)
-    target.write(b"KEELGRP2" + reader.membership.key + bytes(16))
+    target.write(b"KEELGR9E" + reader.membership.key + bytes(16))
     assert await asyncio.wait_for(source.read(), 30) == b""
     target.close()
 

@@ -194,7 +194,7 @@ def test_while_the_target_hangs_the_volume_works_and_commands_say_why_they_canno
         assert "there is no Raft group 9" in cluster.keelfs(*_move(cluster, 9), check=False).stderr
         assert "is in Raft group 1 already" in cluster.keelfs(*_move(cluster, 1)).stderr
         assert "no move was under way" in cluster.keelfs("volume", "move", cluster.url, "--abort").stderr
-        with pytest.raises(ClientError, match="upgrade `keelfs`"):
+        with pytest.raises(ClientError, match="must name a volume"):
             list(client.slices_in_use())
         os.kill(target, signal.SIGSTOP)
         try:

@@ -102,8 +102,8 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
         cluster.keelfs("fsck", "--deep", cluster.url)
 
 
-def back_up_as_before_snapshots(cluster: Cluster) -> None:
-    """Make a backup that looks like one of format 7."""
+def back_up_without_a_snapshot(cluster: Cluster) -> None:
+    """Make a backup that looks like one that a mirror has made."""
     cluster.keelfs("volume", "backup", "run", cluster.url)
     (complete,) = (cluster.home / "objects" / "_backups").rglob("complete")
     facts = json.loads(complete.read_text())
@@ -127,7 +127,7 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
             assert "-mindepth 3 -delete" in cluster.keelfs("file", "remove", own, "--skip-trash", check=False).stderr
         subprocess.run(["find", mount / ".trash", "-mindepth", "3", "-delete"], check=True)
         cluster.keelfs("volume", "set", cluster.url, "--backups", "1")
-        back_up_as_before_snapshots(cluster)
+        back_up_without_a_snapshot(cluster)
         wait_for(
             lambda: "older backups" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr, "the files to be reaped"
         )
@@ -148,7 +148,7 @@ def test_compact_says_what_to_run_if_it_cannot_make_a_backup(home: Path) -> None
     with Cluster(home) as cluster:
         cluster.start_mounted()
         spilled(cluster, 2, 5000)
-        back_up_as_before_snapshots(cluster)
+        back_up_without_a_snapshot(cluster)
         done = cluster.keelfs("compact", cluster.url + "/d", "--admin", "127.0.0.1:1", check=False)
         assert done.returncode == 3
         assert done.stderr.endswith(f"make one now with: keelfs volume backup run {cluster.url}\n")

@@ -121,7 +121,7 @@ class Cluster:
 
 
 class WithSnapshots(Cluster):
-    """A cluster of format 8."""
+    """A cluster that can create snapshots."""
 
     def __init__(self, store: LocalDir, **settings: int) -> None:
         super().__init__(store, **settings)
@@ -247,7 +247,7 @@ def test_a_backup_keeps_its_snapshot_and_its_parts_for_as_long_as_it_writes(stor
     cluster, slow = WithSnapshots(store), backups.new_name(1.5 * HOUR)
     assert not cluster.round_at(1)
     cluster.snapshots[slow] = 1.5 * HOUR
-    for part in ("r0", "r1"):
+    for part in ("0", "1"):
         store.put(f"_backups/v/{slow}/{part}", [b"part"])
     first, last = sorted(tmp_path.rglob(f"{slow}/r*"))
     os.utime(first, (0, 0))

@@ -16,7 +16,7 @@ from keelfs.csi.node.host import Host
 from keelfs.csi.serving import Identity
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
-from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, rendered
+from tests.kubernetes.harness.chart import MANIFESTS, rendered
 from tests.kubernetes.stand_ins import flags, registrar
 
 
@@ -45,14 +45,6 @@ def test_both_plugins_advertise_topology_or_neither() -> None:
     assert "topology" not in str(without["controller"] + without["node"])
     assert "--topology" in found["controller"]
     assert "--topology-key=zone" in found["node"]
-
-
-@pytest.mark.usefixtures("tools")
-@pytest.mark.parametrize(
-    "name", ["controller.builtin", "controller.extraContainers", "node.registrarImage", "snapshots.builtin"]
-)
-def test_a_value_for_the_built_in_parts_of_0_2_is_refused_with_advice(name: str) -> None:
-    assert f"{name} no longer exists" in helm("template", "keelfs", str(CHART), *EXAMPLE, f"--set={name}=false").stderr
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ class Peer:
 
     async def attach(self, volume: str = "vol", **fields: Any) -> Peer:
         """Raises Disconnected."""
-        fields = {"protocol": 1, "client": "test", "decodes": 2} | fields
+        fields = {"protocol": 1, "client": "test"} | fields
         stream = await self._connected()
         self.attached = await asyncio.wait_for(stream.attach(meta_pb2.Attach(volume=volume, **fields)), DEADLINE_S)
         return self

@@ -85,17 +85,25 @@ async def test_a_new_operation_waits_for_its_format_which_an_old_release_refuses
         refused = await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))
         assert (refused.errno, harness.server.store.index_applied) == (errno.ENOSYS, index)
         assert "keelfs cluster finalize" in refused.detail
-        grant = '{"name":"eve","role":"mount","volume":"vol","snapshots":true}'
-        async with harness.admin_stub() as stub:
-            with pytest.raises(grpc.aio.AioRpcError, match="keelfs cluster finalize"):
-                await stub.AddGrant(admin_pb2.AddGrantRequest(grant_json=grant))
         assert await finalize(harness) == f"{OLD} to {NEW}"
         assert not (await peer.change(mkdir=pb.MkDir(parent=peer.root, name=b"d"))).errno
     monkeypatch.setattr(formats, "NEWEST", OLD)
     assert f"the state has format {NEW}, and this release supports" in await refusal(tmp_path)
 
 
-async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_accept(tmp_path: Path) -> None:
+async def test_a_state_of_an_older_format_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(formats, "NEWEST", OLD)
+    async with serving(tmp_path):
+        pass
+    monkeypatch.setattr(formats, "OLDEST", NEW)
+    monkeypatch.setattr(formats, "NEWEST", NEW)
+    assert f"the state has format {OLD}, and this release supports {NEW} to {NEW}: dump its volumes" in await refusal(tmp_path)
+
+
+async def test_a_new_cluster_has_the_newest_format_and_leases_that_old_mounts_accept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(formats, "NEWEST", NEW)
     async with serving(tmp_path) as harness:
         peer = await harness.peer(leases=True, acknowledges=True)
         assert formats.of_state(harness.server.store) == formats.NEWEST

@@ -28,7 +28,7 @@ from keelfs.protos import admin_pb2
 # ruff: noqa: F811
 
 
-async def fill(node: Node, state_format: int = formats.COPIES) -> None:
+async def fill(node: Node, state_format: int = formats.NEWEST) -> None:
     """4 MiB on the disk, which is more than a copy can write without its reader."""
     node.write([(keys.FORMAT, codec.encode_counter(state_format)), (b"Ilarge", bytes(4 << 20)), (b"Igone", b"1")])
     node.apply(100)
@@ -46,15 +46,14 @@ async def rewrite(node: Node, times: int) -> None:
         await node.checkpointer.checkpoint_now()
 
 
-@pytest.mark.parametrize("state_format", [formats.OLDEST, formats.COPIES])
-async def test_a_copy_is_the_state_of_its_index_and_waits_for_format_8(layered: Node, other: Node, state_format: int) -> None:
-    await fill(other, state_format)
+async def test_a_copy_is_the_state_of_its_index(layered: Node, other: Node) -> None:
+    await fill(other)
     other.apply(30)
     other.write([(b"Igone", None), (b"Iempty", b"")])
     capture = await other.applier.capture()
     chunks = capture.chunks()
     begun = [next(chunks), next(chunks)]
-    assert (begun[0] == state_copy.SEPARATOR) == (state_format == formats.COPIES)
+    assert begun[0] == state_copy.SEPARATOR
     other.apply(30)
     await rewrite(other, 2)  # while the copy waits for its reader
     await layered.applier.install(capture.index, capture.digest, iter([*begun, *chunks]))
@@ -71,9 +70,12 @@ async def test_a_store_may_be_closed_while_it_is_copied(layered: Node) -> None:
         list(chunks)
 
 
-@pytest.mark.parametrize("name", ["no file", "no LMDB file", "a page is missing", "no changes", "a newer format"])
+@pytest.mark.parametrize(
+    "name", ["no file", "no LMDB file", "a page is missing", "no changes", "a newer format", "an older format"]
+)
 async def test_an_invalid_copy_is_refused(layered: Node, other: Node, tmp_path: Path, name: str) -> None:
-    await fill(other, formats.NEWEST + (name == "a newer format"))
+    unknown = {"a newer format": formats.NEWEST + 1, "an older format": formats.OLDEST - 1}
+    await fill(other, unknown.get(name, formats.NEWEST))
     first, *file, second, changes = (await other.applier.capture()).chunks()
     file = {"no file": [], "no LMDB file": [b"x" * 16384], "a page is missing": [b"".join(file)[:-4096]]}.get(name, file)
     rest = [] if name == "no changes" else [second, changes]

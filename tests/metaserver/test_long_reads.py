@@ -121,7 +121,7 @@ async def test_a_node_shows_how_much_of_an_image_it_has_saved(tmp_path, monkeypa
     monkeypatch.setattr(cluster_admin, "PROGRESS_S", 0.01)
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         saved = sent = 0
-        async for piece in stub.SaveImage(admin_pb2.SaveImageRequest(progress=True)):
+        async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()):
             saved, sent = saved + piece.saved, sent + len(piece.data)
             if saved >= 1 << 20:
                 shown.set()

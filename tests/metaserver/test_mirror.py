@@ -27,8 +27,7 @@ from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
-from keelfs.protos.lease_times import LEASE_MAX_S
-from tests.long_leases import open_with_long_leases
+from keelfs.protos.lease_times import LEASE_S
 from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -160,20 +159,19 @@ async def test_promotion(tmp_path):
             await stub.Promote(changelog_pb2.PromoteRequest())
 
 
-async def test_a_planned_promotion_gives_the_source_time_for_its_longest_lease(tmp_path, monkeypatch):
+async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, monkeypatch):
     timeouts_s, call = {}, OtherCluster.call
 
     def timed(self, method, request, *timeout_s):
         timeouts_s.setdefault(method, timeout_s)
         return call(self, method, request, *timeout_s)
 
-    open_with_long_leases(monkeypatch)
     async with sites(tmp_path, "away") as (source, copy):
         await source.peer(acknowledges=True)
         await equal(source, copy)
         monkeypatch.setattr(OtherCluster, "call", timed)
         assert (await promote(copy)).complete
-        assert timeouts_s["Replace"][0] > LEASE_MAX_S
+        assert timeouts_s["Replace"][0] > LEASE_S
 
 
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):

@@ -25,13 +25,12 @@ from test_server_real_cluster import Node, grown
 from keelfs.metaserver.proxy import downlink, link, proxied_session, proxied_sessions, uplink
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.serving import queries
-from keelfs.metaserver.session import budgets, lease_period, open_files
+from keelfs.metaserver.session import budgets, open_files
 from keelfs.metaserver.session.endings import EXPIRED
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX
-from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.metaserver.bare_stream import bare_stream
@@ -151,12 +150,6 @@ async def test_a_tenant_may_report_a_cached_open_before_it_acknowledges_the_move
             await again.close()
         moving.cancel()
         assert cluster.leader.server.leader_state.tables.open_files.is_open(mount.attached.session, file)
-
-
-async def test_a_proxy_grants_no_lease_that_outlasts_its_link(cluster: Site, monkeypatch) -> None:
-    monkeypatch.setattr(lease_period, "of_secret", lambda secret: 20)  # as if release 0.2 had opened them in a crowd
-    assert (await cluster.mount(cluster.leader)).attached.lease_s == 20
-    assert (await cluster.mount(cluster.followers[0])).attached.lease_s == LEASE_S
 
 
 async def test_a_proxy_that_is_behind_delays_no_change_and_serves_no_snapshot(cluster: Site) -> None:

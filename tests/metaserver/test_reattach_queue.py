@@ -14,7 +14,7 @@ from test_proxies import Raw, Site
 from test_server_real_cluster import grown
 
 from keelfs.metaserver.port.client_port import FramedListener
-from keelfs.metaserver.proxy import proxied_session, proxied_sessions, reattach_queue
+from keelfs.metaserver.proxy import proxied_sessions, reattach_queue
 from keelfs.metaserver.proxy.reattach_queue import IDLE_SLOTS, RESERVE, SLOTS, ReattachQueue
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
@@ -25,7 +25,7 @@ from tests.waiting import until
 @pytest.fixture
 def one_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only an attach frees it. The mounts outlast a slow failover."""
-    monkeypatch.setattr(proxied_session, "LEASE_S", 1000)
+    monkeypatch.setattr("keelfs.metaserver.serving.session_streams.LEASE_S", 1000)
     monkeypatch.setattr("keelfs.client.session.cache_lease.TRUSTED_S", 1000)
     monkeypatch.setattr(proxied_sessions, "_RETURNS_PER_S", 0)
     monkeypatch.setattr(reattach_queue, "SLOTS", 1)

@@ -9,8 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from keelfs.core import codec
-from keelfs.core.cluster import formats
 from keelfs.metaserver.replica import self_verification
 from keelfs.metaserver.replica.self_verification import JITTER, SelfVerification
 from keelfs.metaserver.store import marks
@@ -21,7 +19,7 @@ from tests.waiting import let_pass_async, until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 VOTERS = frozenset({"n1", "n2", "n3"})
-MARKER = b"self-verification"  # as 0.2 knows it
+MARKER = marks.encode(marks.KeyRange(b"", is_periodic=True))
 
 
 @dataclass
@@ -67,9 +65,6 @@ class Applier:
         if index > 100:
             raise LookupError("too long ago")
         return marks.StateDigest(index, b"same", b"", 1, b"key %d" % index if index % self.ranges else b"")
-
-    def get(self, key):
-        return codec.encode_counter(formats.KEY_RANGES) if self.ranges > 1 else None
 
     def stat(self):
         return SimpleNamespace(entries=self.ranges * marks.RANGE_KEYS - 1)

@@ -34,8 +34,6 @@ async def journaled(peer: Peer, files: pb.CreateFiles) -> pb.Response:
 
 async def test_other_mounts_hear_of_each_name_that_no_lease_covers(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
-        assert one.mine.attached.creates_files
-        assert not one.theirs.attached.creates_files
         assert (await one.theirs.lookup(b"new", one.other)).errno == errno.ENOENT
         files = await batch(one.mine, one.other, one.leased)
         assert ino_of(await journaled(one.mine, files)) == files.files[1].ino

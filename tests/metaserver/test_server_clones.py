@@ -11,7 +11,6 @@ from instant_log import Bench, settle
 
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys, paging, reads
-from keelfs.core.cluster import formats
 from keelfs.core.entry import ROOT, Cred, Item
 from keelfs.core.model import Limits
 from keelfs.core.ops import snapshot
@@ -20,7 +19,6 @@ from keelfs.core.snapshots.namespace import number_in
 from keelfs.metaserver.background import clones as module
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown
 
 ENFORCED = Cred(0, 0, (), True)
@@ -29,10 +27,7 @@ ENFORCED = Cred(0, 0, (), True)
 class CloneBench(Bench):
     """A volume with a directory `src` of files, each with a slice; steps are of two pieces."""
 
-    format = formats.NEWEST
-
     async def fill(self, files: int = 6) -> None:
-        self.writes = Writes(self.log, lambda: 10**12, defer_s=0, state_format=lambda: self.format)
         await self.make_volume()
         self.session = await self.open_session()
         self.fatal: list[BaseException] = []
@@ -187,14 +182,6 @@ async def test_one_sweep_removes_the_snapshots_of_many_clones():
     await bench.writes.call(ops.Sweep(bench.volume.id, 100, (), 1 << 62))
     assert not list(bench.store.scan(keys.SNAPSHOT))
     assert bench.is_sound()
-
-
-async def test_before_an_upgrade_is_finalized_a_clone_says_what_to_do():
-    bench = await ready()
-    bench.format = formats.OLDEST
-    refused = await bench.clone()
-    assert refused.errno == errno.ENOSYS
-    assert "keelfs cluster finalize" in refused.detail
 
 
 async def test_a_request_that_is_sent_again_joins_and_then_gets_the_first_result():

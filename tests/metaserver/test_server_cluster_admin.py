@@ -148,7 +148,7 @@ async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
         peer = await harness.peer()
         for number in range(7):
             await peer.create(b"secret%d" % number)
-        request, replies = admin_pb2.MarkDigestRequest(in_ranges=True), []
+        request, replies = admin_pb2.MarkDigestRequest(), []
         while not replies or replies[-1].end:
             request.follows = (await stub.MarkDigest(request)).index
             replies.append(await stub.Digest(admin_pb2.DigestRequest(index=request.follows)))
@@ -160,7 +160,7 @@ async def test_ranges_follow_each_other_and_show_no_name(tmp_path, monkeypatch):
 
 async def test_a_single_node_gives_an_image_that_can_be_read(tmp_path):
     async with serving(tmp_path / "data") as harness, harness.admin_stub() as stub:
-        pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest())]
+        pieces = [piece async for piece in stub.SaveImage(admin_pb2.SaveImageRequest()) if piece.data]
         applied = (await stub.Status(admin_pb2.StatusRequest())).index_applied
         assert not list((tmp_path / "data").glob("images/*"))
     data = b"".join(piece.data for piece in pieces)

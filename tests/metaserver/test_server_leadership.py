@@ -188,7 +188,7 @@ async def test_an_attach_that_waits_while_leadership_goes_is_refused(tmp_path):
 
 
 async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_them(tmp_path, monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.session.lease_period.LEASE_S", 0.2)  # a grace period shorter than a session's life
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)  # a grace period shorter than a session's life
     async with cluster(tmp_path, session_ttl_s=3.0) as nodes:
         first, second = await nodes["n1"].peer(), await nodes["n1"].peer()
         ino = ino_of(await first.create(b"f"))

@@ -16,11 +16,9 @@ from stream_peer import Harness, Peer, channel, ino_of, serving
 from keelfs.core import entry as ops
 from keelfs.core import footprint, reads
 from keelfs.core.tree import directory
-from keelfs.metaserver.leader import leasing
 from keelfs.metaserver.lease import lessor
 from keelfs.metaserver.lease import table as lease_table
 from keelfs.metaserver.lease.table import EVERYTHING, REPORT
-from keelfs.metaserver.session import lease_period
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
@@ -114,13 +112,12 @@ async def test_a_directory_with_an_inherited_acl_is_leased(tmp_path: Path) -> No
         assert (await one.mine.mkdir(b"heir", one.other))[1] is True
 
 
-async def test_a_limit_for_a_user_allows_a_mount_of_0_2_no_leases_and_a_tight_limit_none_at_all(tmp_path: Path) -> None:
+async def test_a_limit_for_a_user_recalls_the_leases_and_a_tight_limit_allows_none(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         async with one.harness.admin_stub() as stub:
             whose = admin_pb2.QuotaRequest(volume="vol", kind=ops.QUOTA_USER, number=1000)
             await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose, inodes=100))
         assert EVERYTHING in one.mine.recalled
-        assert (await one.mine.mkdir(b"later"))[1] is False
         await one.harness.make_volume("small", capacity_inodes=1000)
         limited = await mount(one.harness, volume="small")
         assert (await limited.mkdir(b"d"))[1] is False
@@ -303,8 +300,8 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 @pytest.fixture
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fifth of a second, and not five."""
-    monkeypatch.setattr(lease_period, "LEASE_S", 0.2)
-    monkeypatch.setattr(leasing, "LEASE_S", 0.2)
+    for module in ("lease.leasing", "lease.table", "serving.session_streams"):
+        monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
 
 
 async def test_a_holder_that_does_not_answer_loses_the_directory(short_lease: None, held: Scene) -> None:
@@ -418,7 +415,7 @@ async def test_requests_for_leases_get_only_a_share_of_the_time(held: Scene, mon
 
 
 async def test_no_mount_gets_a_large_directory_whole(held: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A request as from release 0.2 used to stop the leader for up to 0.3 s."""
+    """Collecting it would stop the leader for up to 0.3 s."""
     monkeypatch.setattr(footprint, "WHOLE_ENTRIES_MAX", 0)
     [answer] = await held.mine.ask([pb.Request(acquire_lease=pb.AcquireLease(ino=held.mine.root, entries_max=9))])
     assert (answer.errno, answer.detail) == (errno.EAGAIN, "the directory has more than 0 entries")

@@ -13,7 +13,6 @@ import pytest_asyncio
 
 from keelfs.core import entry as ops
 from keelfs.core import invariants, keys
-from keelfs.core.cluster import formats
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.schedule import UNDO
 from keelfs.metaserver.admin import status
@@ -166,7 +165,6 @@ async def test_a_new_leader_creates_what_the_old_one_had_begun_exactly_once(tmp_
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()
         old = Scene(nodes["n1"], peer, peer.root)
-        assert not (await old.call(ops.RaiseFormat(formats.NEWEST))).errno
         assert not await old.keep(2)
         await peer.send(pb.ClientFrame(detach=True))
         await peer.ending()

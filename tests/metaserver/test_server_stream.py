@@ -71,9 +71,7 @@ async def test_a_newer_stream_replaces_the_older(tmp_path):
         assert not (await again.create(b"f")).errno
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "reason"), [(7, 7, "replaced"), (7, 9, "taken-over"), (7, 0, "taken-over"), (0, 9, "replaced")]
-)
+@pytest.mark.parametrize(("old", "new", "reason"), [(7, 7, "replaced"), (7, 9, "taken-over")])
 async def test_a_replaced_stream_learns_whether_another_process_has_the_session(tmp_path, old, new, reason):
     """The client has not used the first stream, so even the same search may attach again: an answer may be stuck on its way."""
     async with serving(tmp_path) as harness:

@@ -143,7 +143,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
-    st.just(ops.RaiseFormat(7)),
+    st.just(ops.RaiseFormat(8)),
     st.just(ops.LeaveVolume(1, 5, 2, 1 << 60, 3, (b"I1", b"I2"), "why")),
     st.just(ops.ReceiveVolume(1, 2, "vol", 2, 3, 1 << 60, 4, (b"I1",), (b"",), (b"I2",), "one", "other")),
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),

@@ -15,11 +15,9 @@ from stream_peer import Peer, ino_of, serving
 from keelfs.client.operations import FATTR_SIZE
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.serving import session_streams
-from keelfs.metaserver.session import lease_period
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.lease_times import LEASE_MAX_S, LEASE_S
-from tests.long_leases import open_with_long_leases
+from keelfs.protos.lease_times import LEASE_S
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -55,12 +53,6 @@ def clock(monkeypatch):
     return made
 
 
-@pytest.fixture
-def crowd(monkeypatch):
-    """Every session is opened as release 0.2 did beside ten thousand others."""
-    open_with_long_leases(monkeypatch)
-
-
 async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
     async with cluster(tmp_path) as nodes:
         one = await reader(nodes["n1"])
@@ -76,7 +68,7 @@ async def test_a_leader_without_a_majority_renews_no_lease(tmp_path):
 
 async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
     """The mount may not have noticed, and answers from its caches."""
-    monkeypatch.setattr(lease_period, "LEASE_S", 1.3)
+    monkeypatch.setattr(session_streams, "LEASE_S", 1.3)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         began_s = time.monotonic()
@@ -86,7 +78,7 @@ async def test_a_lease_outlasts_a_broken_connection(tmp_path, monkeypatch):
 
 
 async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(tmp_path, monkeypatch):
-    monkeypatch.setattr(lease_period, "LEASE_S", 1000)
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
     monkeypatch.setattr(session_streams, "CACHED_S", 0.01)
     async with serving(tmp_path) as harness:
         author, gone = await harness.peer(), await reader(harness)
@@ -99,7 +91,7 @@ async def test_a_mount_that_is_back_is_not_waited_for_until_its_old_lease_ends(t
 
 
 async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(tmp_path, monkeypatch):
-    monkeypatch.setattr(lease_period, "LEASE_S", 1000)
+    monkeypatch.setattr(session_streams, "LEASE_S", 1000)
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
@@ -138,39 +130,37 @@ async def test_a_writer_waits_one_lease_at_most_for_a_thousand_readers_of_which_
         ino_of(await author.create(b"f"))  # and the silent ones are not waited for again
 
 
-async def test_a_change_waits_for_the_longer_lease_of_a_silent_mount_in_a_crowd(tmp_path, clock, crowd):
+async def test_a_change_waits_for_the_lease_of_a_silent_mount(tmp_path, clock):
     async with serving(tmp_path) as harness:
         author, silent = await harness.peer(), await reader(harness)
-        assert silent.attached.lease_s == LEASE_MAX_S
         silent.silent = True
         making = asyncio.create_task(author.create(b"f"))
         await until(lambda: silent.notes, "the invalidation")
-        clock.now_s += LEASE_MAX_S - 1
+        clock.now_s += LEASE_S - 1
         harness.server.leader_state.tables.acknowledgements.look()
         assert harness.server.leader_state.tables.acknowledgements.unfinished
         clock.now_s += 1
         ino_of(await making)
 
 
-async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, clock, crowd):
-    """L1. The new leader's sessions would live shorter than this lease."""
+async def test_a_new_leader_waits_as_long_as_the_old_one_has_promised(tmp_path, clock):
+    """L1."""
     async with cluster(tmp_path) as nodes:
         gone = (await reader(nodes["n1"])).attached
         nodes.log.lead("n2")
         await until(lambda: nodes.leader_state("n2"))
         state = nodes.leader_state("n2")
-        state.sessions.ttl_s = LEASE_S
-        for step_s, is_awaited in ((LEASE_MAX_S - 1, True), (1, False)):
+        for step_s, is_awaited in ((LEASE_S - 1, True), (1, False)):
             clock.now_s += step_s
             await state.sessions.sweep()
             state.leases.look()
             assert bool(state.leases.grace(gone.volume_id)) == is_awaited
 
 
-async def test_an_attach_that_is_repeated_in_a_crowd_gets_the_same_session(tmp_path, crowd):
+async def test_an_attach_that_is_repeated_gets_the_same_session(tmp_path):
     async with serving(tmp_path) as harness:
         first, again = [(await harness.peer(acknowledges=True, new_secret=b"s" * 32)).attached for _ in range(2)]
-        assert (again.session, again.secret, again.lease_s) == (first.session, first.secret, LEASE_MAX_S)
+        assert (again.session, again.secret) == (first.session, first.secret)
         assert (await harness.peer(session=first.session, secret=first.secret)).attached.resumed
 
 

@@ -70,11 +70,11 @@ def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
         contents(tmp_path / "j")
 
 
-def test_records_of_another_format_are_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as later:
-        later.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + 1)
-        with contextlib.closing(Slots(tmp_path / RECORDS_FILE)) as file:
-            file.raise_format()
+@pytest.mark.parametrize("step", [-1, 1])
+def test_records_of_another_format_are_refused_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int) -> None:
+    with monkeypatch.context() as other:
+        other.setattr(slots, "FORMAT_VERSION", slots.FORMAT_VERSION + step)
+        Slots(tmp_path / RECORDS_FILE).close()
     for _ in range(2):
         with pytest.raises(ClientError, match="the release that wrote it"):
             open_records(tmp_path, continues=True)

@@ -61,11 +61,6 @@ def has_handles(mount: Held) -> bool:
     return (found := recorded(mount)) is None or any(record.kind == kinds.HANDLE for record in found)
 
 
-def format_of(mount: Held) -> int:
-    with (mount.state / RECORDS_FILE).open("rb") as file:
-        return file.read(9)[8]
-
-
 @pytest.fixture
 def held(two_groups: Cluster) -> Iterator[Held]:
     with mounted(mount := Held(two_groups, f"held{next(_numbers)}"), "--buffer-size", "32MiB"):
@@ -76,12 +71,10 @@ def test_what_is_open_below_two_junctions_goes_on(held: Held) -> None:
     cluster = held.cluster
     outer = attach(cluster)
     inner = Path(outer, attach(cluster, outer))
-    assert format_of(held) == 1, "release 0.2 can continue a mount that has met no junction"
     here, there, names = held.path / inner, cluster.mountpoint / inner, {f"{number:0200}" for number in range(300)}
     (here / "d").mkdir()
     for name in names:
         (here / "d" / name).touch()
-    assert format_of(held) == 2
     with ExitStack() as stack:
         files = [stack.enter_context((place / "f").open("w+b", buffering=0)) for place in (held.path, here.parent, here)]
         listing = stack.enter_context(os.scandir(here / "d"))

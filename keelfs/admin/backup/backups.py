@@ -1,7 +1,6 @@
 """Backups of volumes' metadata, stored beside the objects that they refer to.
 
-    _backups/<prefix>/<time>_<id>/r<number>     the records of a backup that has a snapshot, in parts
-    _backups/<prefix>/<time>_<id>/<number>      or else a dump, in parts
+    _backups/<prefix>/<time>_<id>/<number>      the records of a backup that has a snapshot, or else a dump, in parts
     _backups/<prefix>/<time>_<id>/complete      written last: a description of the backup, as JSON
     _backups/<prefix>/<time>_<id>/unfinished    until then, for a full backup: the same, as of its last part
 
@@ -57,10 +56,9 @@ _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _UNFINISHED: Final = "unfinished"
 _DESCRIPTIONS: Final = (_COMPLETE, _UNFINISHED)
-_NEWER_FIELDS: Final = ("keeps_data", "base", "chain", "interruptions", "position")
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|r?[0-9]+)")
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|[0-9]+)")
 
 
 class Link(NamedTuple):
@@ -115,7 +113,7 @@ def save(
         header = Header.FromString(next(frames).message)
         previous = previous if header.base else None
         if previous is not None and header.position.hex() != previous.position:
-            advice = f"upgrade it, or delete {previous.start}{_UNFINISHED} from the store"
+            advice = f"delete {previous.start}{_UNFINISHED} from the store"
             raise ClientError(f"the server cannot resume backup {previous.name}; {advice}")
         earlier = previous.chain if previous is not None else ()
         made = Backup(link.name, prefix, header.volume, header.index, now_s, 0, 0, 0, 0, 0, number, bool(snapshot))
@@ -123,7 +121,7 @@ def save(
             if spool.taken < PART_BYTES and kind != dump_frames.END:
                 continue
             part = b"".join(spool.take())
-            store.put(f"{made.start}{'r' if snapshot else ''}{len(link.checksums)}", [part])
+            store.put(f"{made.start}{len(link.checksums)}", [part])
             link = Link(link.name, link.size + len(part), (*link.checksums, zlib.crc32(part)))
             if snapshot and kind == dump_frames.BATCH and (position := Records.FromString(message).position.hex()):
                 # `unfinished` keeps the first attempt's name, because the position refers to its snapshot.
@@ -157,9 +155,7 @@ def _complete(store: ObjectStore, made: Backup, previous: Backup | None) -> Back
 
 
 def _describe(store: ObjectStore, backup: Backup) -> None:
-    # Release 0.2.0 ignores a backup with a field that it does not know.
-    fields = {name: value for name, value in asdict(backup).items() if value or name not in _NEWER_FIELDS}
-    store.put(f"{backup.start}{_UNFINISHED if backup.position else _COMPLETE}", [json.dumps(fields).encode()])
+    store.put(f"{backup.start}{_UNFINISHED if backup.position else _COMPLETE}", [json.dumps(asdict(backup)).encode()])
 
 
 def may_extend(backup: Backup) -> bool:
@@ -247,9 +243,9 @@ def _decoded(raw: bytes) -> Backup | None:
 
 
 def part_keys(prefix: str, of: Backup | Link) -> list[str]:
-    """The keys of a dump's or a link's parts. Those of links differ, or release 0.2.0 would remove them as abandoned."""
-    letter, count = ("r", len(of.checksums)) if isinstance(of, Link) else ("", of.parts)
-    return [f"{FOLDER}/{prefix}/{of.name}/{letter}{number}" for number in range(count)]
+    """The keys of a dump's or a link's parts."""
+    count = len(of.checksums) if isinstance(of, Link) else of.parts
+    return [f"{FOLDER}/{prefix}/{of.name}/{number}" for number in range(count)]
 
 
 def expired(backups: list[Backup], keep: int) -> list[Backup]:

@@ -40,7 +40,6 @@ class Status(NamedTuple):
     done: bool
     failed: int
     lost: bool = False
-    longer_s: float = 0.0  # only from a mount of release 0.2
 
     @property
     def stored(self) -> bool:
@@ -118,7 +117,7 @@ def wait_until_stored(pid: int, mountpoint: Path, device: str) -> None:
                 raise _lost(mountpoint)
             if status.stored or _ends(watched.fileno(), 0):
                 break
-            if status.failed or now - moved > STALLED_S + status.longer_s:
+            if status.failed or now - moved > STALLED_S:
                 raise _not_stored(pid, mountpoint, status)
         if last is not None and last.stored and not _ends(watched.fileno(), NOTICE_S) and _held(pid, mountpoint, device):
             return

@@ -27,7 +27,6 @@ _FINISHED_BYTES_MIN: Final = 4 << 20
 _NOT_OURS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
 #: Errors that all files would get.
 _REFUSALS: Final = {
-    **dict.fromkeys((errno.ENODATA, errno.EOPNOTSUPP), ("the mount's release has no warm-up; upgrade it", ExitCode.FAILURE)),
     errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
     requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
     requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),

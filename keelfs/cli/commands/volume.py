@@ -41,7 +41,7 @@ from keelfs.config.target import server_admin_addresses, volume_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.objects.compression import Compression
-from keelfs.objects.volume_settings import VolumeSettings, source_url, stored_source
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 #: Headings in `--help`.
@@ -91,7 +91,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "sources" in flat:
-        flat["sources"] = " ".join(map(source_url, flat["sources"]))
+        flat["sources"] = " ".join(flat["sources"])
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
@@ -274,7 +274,7 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
             if urls.pop(place(url), None) is None:
                 why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(why, exit_code=ExitCode.USAGE)
-        return list(map(stored_source, (urls | {place(url): url for url in added}).values()))
+        return list((urls | {place(url): url for url in added}).values())
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:

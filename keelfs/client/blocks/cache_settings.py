@@ -27,8 +27,7 @@ class CacheSettings:
 
 def parse_directories(text: str) -> tuple[Path, ...]:
     """Absolute paths, each once. Raises ClientError."""
-    is_one = SEPARATOR in text and f"{SEPARATOR}/" not in text and os.path.isdir(text)  # version 0.2 had no lists
-    names = [text] if is_one else text.split(SEPARATOR)
+    names = text.split(SEPARATOR)
     if not all(names):
         raise ClientError(f"the list of cache directories {text!r} has an empty entry", exit_code=ExitCode.USAGE)
     if any(",/" in name and not os.path.isdir(name) for name in names):

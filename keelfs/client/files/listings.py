@@ -208,12 +208,10 @@ class Listings:
                 self._learn(entry.ino, entry.attr, tick)
         return await self._read_on(handle, cookie, True)  # the cached listing may be gone by now
 
-    async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None] | None:
+    async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None]:
         """A page in name order (core/name_order.py), which is not cached, and the start of the next one, if any. Some entries
-        may lack attributes. None: the server has version 0.2, and no such order."""
+        may lack attributes."""
         response = await self._meta.read(pb.Request(readdir=pb.ReadDir(ino=ino, from_name=start, limit=limit, attrs=True)))
-        if not response.HasField("next_name"):
-            return None
         items = []
         for entry in response.entries:
             attr = self._attrs.get(entry.ino) or (parse(entry.attr) if entry.attr else None)

@@ -11,13 +11,13 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from keelfs.client.group.channel import Channel, MemberFailed, MemberSilent, MemberUnfit
+from keelfs.client.group.channel import Channel, MemberFailed, MemberUnfit
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.placement import Member
 from keelfs.client.group.records import Records
 from keelfs.protos.group_limits import KEY_BYTES
 
-#: By whether the member encrypts. Version 0.2 sends KEELGRP2, and closes a connection that begins otherwise.
+#: By whether the member encrypts.
 MAGICS: Final = {True: b"KEELGR3E", False: b"KEELGR3P"}
 _MAGIC_BYTES: Final = 8
 _PROOF_BYTES: Final = 32
@@ -29,12 +29,7 @@ async def greet(channel: Channel, membership: GroupMembership, member: Member, *
     magic, private = MAGICS[is_encrypted], X25519PrivateKey.generate()
     hello = magic + membership.key + private.public_key().public_bytes_raw()
     await channel.write(hello)
-    try:
-        its_magic = await channel.read(_MAGIC_BYTES)
-    except (MemberSilent, MemberUnfit):
-        raise
-    except MemberFailed as error:
-        raise MemberFailed("it closes the connection without an answer; if it runs KeelFS 0.2, upgrade it") from error
+    its_magic = await channel.read(_MAGIC_BYTES)
     if its_magic != magic:
         raise MemberUnfit(_MISMATCH if its_magic in MAGICS.values() else "it does not follow the protocol")
     its_key, its_proof = await channel.read(KEY_BYTES), await channel.read(_PROOF_BYTES)

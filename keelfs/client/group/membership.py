@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -100,7 +99,7 @@ class GroupMembership:
                     pb.Request(join_group=pb.JoinGroup(name=self._name, member=self._entry, known=self._digest))
                 )
             except FsError as error:
-                why = "the metadata servers have no cache groups; upgrade them" if error.errno == errno.ENOSYS else error.detail
+                why = error.detail
                 if why != self.refusal:
                     _log.warning("cannot join the cache group; reading from the store meanwhile", group=self._name, why=why)
                 self.refusal, self._digest = why, 0

@@ -98,7 +98,7 @@ class Batcher:
                 if batch is not None and batch.open_files - {ino}:
                     self._splitting_commit = version
             self.seal()
-            if kind != "create" or not self._link.attachment.creates_files:
+            if kind != "create" or not self._link.attachment.terms.read_write:
                 return None
             batch = Batch(version, self._loop.time())
             if may_begin and batch.take(request, kind, attr):

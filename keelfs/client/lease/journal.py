@@ -220,8 +220,8 @@ class Journal:
         answer.add_done_callback(partial(self._answered, request, changes))
 
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
-        """As one request if possible. A new leader may take no batches, and spilled data may be too much for one."""
-        request = batch.request() if batch is not None and self._link.attachment.creates_files else None
+        """As one request if possible. A new grant may allow no batches, and spilled data may be too much for one."""
+        request = batch.request() if batch is not None and self._link.attachment.terms.read_write else None
         if request is None:
             for change in changes:
                 self._ship(change.request, [change])

@@ -155,7 +155,6 @@ class LocalState:
         self.contents_max = CONTENTS_MAX
         self._new_files = NewFiles(self.store)
         self._volume = self._inline_bytes = 0
-        self._may_shed = False
         self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
@@ -212,7 +211,6 @@ class LocalState:
         self.directories[lease.ino] = lease.limit
         self.levels[lease.ino] = LEASED_LEVELS
         self.has_limits |= bool(lease.limit)
-        self._may_shed = lease.loads
         if lease.partial:
             self.partial.begin(lease.ino, is_listed=False)
 
@@ -279,9 +277,9 @@ class LocalState:
 
     def shed(self, ino: int) -> list[int] | None:
         """Forget the oldest entries of a large directory, and keep its lease. Returns the inodes that are gone. None: the
-        directory is too small, or the leader could not load them again."""
+        directory is too small."""
         listing = self.store.oldest(keys.listings(ino), 2 * SHED_ENTRIES)
-        if len(listing) < 2 * SHED_ENTRIES or not self._may_shed:
+        if len(listing) < 2 * SHED_ENTRIES:
             return None
         del listing[SHED_ENTRIES:]
         self.partial.begin(ino, is_listed=True)

@@ -28,8 +28,6 @@ class Attachment:
     uncached: bool = False
     #: The number of the snapshot that `root` is in, or 0. Unlike inode numbers, no later snapshot has the same.
     snapshot: int = 0
-    #: Whether the leader takes CreateFiles from this session.
-    creates_files: bool = False
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
@@ -47,5 +45,4 @@ class Attachment:
             cached_opens=attached.cached_opens,
             uncached=attached.uncached,
             snapshot=attached.snapshot,
-            creates_files=attached.creates_files and terms.read_write,
         )

@@ -277,7 +277,7 @@ class MetaClient:
 
     def _attach_message(self) -> pb.Attach:
         attach = self.session.attach(self.url.volume, self.url.subdir, self._name)
-        attach.leases = attach.reserves_owners = self.router is not None
+        attach.leases = self.router is not None
         attach.MergeFrom(self._options)
         return attach
 

@@ -317,7 +317,6 @@ class Session:
             open_inodes=list(self._held) if self.id else (),
             protocol=1,
             acknowledges=True,
-            decodes=2,
             wakes=self.is_dormant,
             new_secret=b"" if self.id else self._new_secret,
         )

@@ -3,7 +3,7 @@
     keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an Answer: numbers and blanks
 
 So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
-(docs/internals/decisions/0066-cache-groups.md). A mount of an older release answers ENODATA or EOPNOTSUPP.
+(docs/internals/decisions/0066-cache-groups.md).
 """
 
 from __future__ import annotations

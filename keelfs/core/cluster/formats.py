@@ -16,15 +16,9 @@ from keelfs.core.entry import RaiseFormat, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
-#: Of a state that was never raised, and of a release that does not say which formats it supports.
+#: Also the format of a state that was never raised.
 OLDEST: Final = codec.FORMAT_VERSION
-SNAPSHOTS: Final = 8
-BATCHES: Final = 8
-PROXIES: Final = 8  # changes no bytes, but shows that every node takes links
-COPIES: Final = 8  # state images contain LMDB's copy of the state
-KEY_RANGES: Final = 8  # markers name a range of keys
-GROUPS: Final = 8  # several Raft groups, moves and junctions
-NEWEST: Final = SNAPSHOTS
+NEWEST: Final = 8
 
 INSTALL_NEWER: Final = "a newer release has probably written it; install that release on this node"
 

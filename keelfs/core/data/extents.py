@@ -257,7 +257,7 @@ def work(value: bytes) -> int:
 
 
 def require_room(index: int, old: bytes, new: bytes) -> None:
-    """EFBIG if a chunk grows beyond its limits. A chunk from an older dump may be beyond them already."""
+    """EFBIG if a chunk grows beyond its limits. A chunk that was loaded from a dump may be beyond them already."""
     count = len(new) // RECORD_BYTES
     if count > EXTENTS_MAX and len(new) > len(old):
         raise FsError(errno.EFBIG, f"chunk {index} would have more than {EXTENTS_MAX} extents; compact the file")

@@ -51,12 +51,17 @@ def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -
     """Add a record as an owner of these slices, which had an owner some time ago. Slices that were freed since are restored:
     from the delete queue and without digests, or with their data from `inline`."""
     for one in gained:
-        if one.inline and txn.get(keys.inline(one.slice)) is None:
-            txn.put(keys.inline(one.slice), inline[one.slice])
-        elif not one.inline and txn.get(keys.doomed(one.slice)) is not None:
-            txn.delete(keys.doomed(one.slice))
-        else:
+        if not is_freed(txn, one):
             share(txn, (one,))
+        elif one.inline:
+            txn.put(keys.inline(one.slice), inline[one.slice])
+        else:
+            txn.delete(keys.doomed(one.slice))
+
+
+def is_freed(txn: ReadTxn, one: Held) -> bool:
+    """Whether a slice has lost its last owner. This cannot tell once the slice has left the delete queue."""
+    return txn.get(keys.inline(one.slice)) is None if one.inline else txn.get(keys.doomed(one.slice)) is not None
 
 
 def further_owners(txn: ReadTxn, slice_id: int) -> int:

@@ -9,13 +9,15 @@ from keelfs.core.errors import FsError
 
 SETTING: Final = "sources"
 SOURCES_MAX: Final = 64
+#: Another scheme needs a new format of the state (core/cluster/formats.py).
+_SCHEMES: Final = ("s3://", "gs://", "az://")
 
 
 def checked(settings: dict[str, Any]) -> dict[str, Any]:
     """A volume's settings as they are stored: without an empty list. Raises FsError."""
     urls = settings.get(SETTING, [])
-    if not isinstance(urls, list) or not all(isinstance(url, str) and url.startswith("s3://") for url in urls):
-        raise FsError(errno.EINVAL, "sources must be a list of s3:// URLs")
+    if not isinstance(urls, list) or not all(isinstance(url, str) and url.startswith(_SCHEMES) for url in urls):
+        raise FsError(errno.EINVAL, "sources must be a list of s3://, gs:// or az:// URLs")
     if len(urls) > SOURCES_MAX:
         raise FsError(errno.E2BIG, f"a volume has at most {SOURCES_MAX} sources; replace some with a shorter prefix")
     if urls and settings.get("data_access") == "presigned":

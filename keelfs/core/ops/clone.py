@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import codec, keys
-from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load
 from keelfs.core.entry import Clone, Result
 from keelfs.core.errors import FsError
@@ -30,7 +29,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Clone) -> Result:
     clone = codec.decode_clone(value)
     if clone.volume != parent.volume:
         raise FsError(errno.EXDEV, f"directory {parent.ino} is of another volume")
-    if clone.first in ctx.accounting.above(parent.ino) and formats.of_state(txn) >= formats.SNAPSHOTS:
+    if clone.first in ctx.accounting.above(parent.ino):
         raise FsError(errno.EINVAL, f"directory {parent.ino} was moved into the copy")
     top = load(txn, clone.first)
     if top.is_dir and parent.nlink >= LINK_MAX:

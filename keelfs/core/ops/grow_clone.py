@@ -1,9 +1,8 @@
 """grow_clone: one step of a copy that shares its source's slices. Result: count = inodes of the copy so far.
 
 The copy is a separate tree (or file) that clients cannot see: its top has no parent, and only the key CLONE refers to it. Its
-contents were read from a snapshot, which owns their slices (background/clones.py). A leader of format 7 read an earlier state
-instead. So a slice that was freed is taken back from the delete queue, and an inline slice is restored from the operation;
-ENODATA if its bytes are not there either.
+contents were read from a snapshot, which owns their slices (background/clones.py). ENODATA if a slice has been
+freed since, because the snapshot was deleted.
 
 The copy is charged to its owners and the volume as it grows, and to the directories above it when it gets its name
 (ops/clone.py). EINVAL for a step that does not follow the last one.
@@ -15,12 +14,11 @@ import errno
 from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
-from keelfs.core.cluster import formats
 from keelfs.core.codec import KeptClone
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
 from keelfs.core.data.extents import Held
-from keelfs.core.data.slices import regain
+from keelfs.core.data.slices import is_freed, share
 from keelfs.core.entry import GrowClone, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
@@ -38,7 +36,7 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     clone = _begun(txn, op) if value is None else codec.decode_clone(value)
     if op.at != clone.used:
         raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.at}")
-    step = _Step(txn, ctx, clone, dict(op.inline))
+    step = _Step(txn, ctx, clone)
     for piece in op.pieces:
         step.add(piece)
     ctx.accounting.require_new_inodes(clone.volume, step.costs(), step.further_names)
@@ -75,11 +73,10 @@ class _Chunk(NamedTuple):
 class _Step:
     """The changes of one step: `add` checks, `write` writes."""
 
-    def __init__(self, txn: ReadTxn, ctx: Context, clone: KeptClone, inline: dict[int, bytes]) -> None:
+    def __init__(self, txn: ReadTxn, ctx: Context, clone: KeptClone) -> None:
         self._txn = txn
         self._ctx = ctx
         self._clone = clone
-        self._inline = inline
         self._before: dict[int, Inode | None] = {}  # None: the inode is new
         self._after: dict[int, Inode] = {}
         self._entries: list[_Entry] = []
@@ -146,8 +143,8 @@ class _Step:
         """Add a chunk. Returns the number of allocated bytes."""
         gained = extents.slices(value)
         for one in gained:
-            if one.inline and one.slice not in self._inline and self._txn.get(keys.inline(one.slice)) is None:
-                raise FsError(errno.ENODATA, f"inline slice {one.slice} has ended")
+            if is_freed(self._txn, one):
+                raise FsError(errno.ENODATA, f"slice {one.slice} was freed")
         self._chunks.append(_Chunk(ino, index, value, gained))
         return extents.allocated(index, value)
 
@@ -159,7 +156,7 @@ class _Step:
             if value is None:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy is gone")
             found = self._before[ino] = self._after[ino] = codec.decode_inode(ino, value)
-            if (found.flags & TRASHED or not found.nlink) and formats.of_state(self._txn) >= formats.SNAPSHOTS:
+            if found.flags & TRASHED or not found.nlink:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy was removed")
         return found
 
@@ -203,7 +200,7 @@ class _Step:
         for key, value in self._values:
             txn.put(key, value)
         for ino, index, value, gained in self._chunks:
-            regain(txn, gained, self._inline)
+            share(txn, gained)
             txn.put(keys.chunk(ino, index), value)
         # Last, and once each: further names and ACLs have changed these inodes above.
         for inode in after.values():

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import keys
-from keelfs.core.cluster import formats
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Link, Result
 from keelfs.core.errors import FsError
@@ -33,7 +32,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Link) -> Result:
     require_free(inode)
     if inode.is_dir:
         raise FsError(errno.EPERM, "a directory has one name")
-    if inode.nlink == 1 and not inode.parent and formats.of_state(txn) >= formats.SNAPSHOTS:
+    if inode.nlink == 1 and not inode.parent:
         raise FsError(errno.ENOENT, f"inode {op.ino} is a copy that has no name yet")
     if not inode.nlink and not orphan_mark.decode(txn.get(keys.orphan(op.ino)) or orphan_mark.encode()).unnamed:
         raise FsError(errno.ENOENT, f"inode {op.ino} has no name any more")

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.cluster import formats
 from keelfs.core.codec import Load
 from keelfs.core.context import Context, load
 from keelfs.core.data import digests, extents, slices
@@ -271,7 +270,7 @@ class _Batch:
         if is_dir:
             nlink, cookie = 2, FIRST_COOKIE
         attributes = (0, 0, 0, node.flags, 0)
-        if node.flags & JUNCTION and formats.of_state(self._txn) >= formats.GROUPS:
+        if node.flags & JUNCTION:
             self._add_junction(ino, node)
         if node.xattrs or node.acl or node.default_acl:
             listed, access, default, attribute_bytes = self._put_attributes(ino, node)

@@ -78,9 +78,9 @@ def pieces(txn: ReadTxn, top: Inode, cred: Cred) -> Iterator[ClonePiece]:
             trail.pop()
 
 
-def logged_bytes(of: Iterable[ClonePiece], inline: Iterable[tuple[int, bytes]] = ()) -> int:
-    """An upper estimate of the size of these pieces and inline slices in the log."""
-    size = sum([_FIELD_BYTES + len(data) for _, data in inline])
+def logged_bytes(of: Iterable[ClonePiece]) -> int:
+    """An upper estimate of the size of these pieces in the log."""
+    size = 0
     for piece in of:
         size += _INODE_BYTES + len(piece.name) + len(piece.target) + len(piece.acl) + len(piece.default_acl)
         size += sum([_FIELD_BYTES + len(name) + len(value) for name, value in piece.xattrs])

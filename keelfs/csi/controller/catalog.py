@@ -4,7 +4,6 @@
     .csi/volumes/NAME/data            the claim's directory, until it is complete and moves to its path
     .csi/snapshots/NAME               the entry of the snapshot NAME of a claim's directory
     .csi/snapshots/NAME/reader-NAME   an empty directory for each read-only claim that mounts the snapshot
-    .csi/snapshots/NAME/data          a clone, which version 0.2 made instead of a snapshot
 
 An entry is created before anything else, and removed after everything else. So a repeated call finds what a crash has left.
 
@@ -19,7 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
@@ -49,7 +48,7 @@ class Record(BaseModel, frozen=True):
 
     name: str  # as the caller gave it
     source: str = ""  # an ID
-    path: str = ""  # of the data, below the directory of the class; empty for a clone of version 0.2
+    path: str = Field(min_length=1)  # of the data, below the directory of the class
     terms: str = ""  # a digest of the parameters that shape the directory
     skip_trash: bool = False  # deleting it bypasses the trash
 
@@ -63,7 +62,7 @@ class CatalogEntry:
     @property
     def path(self) -> str:
         """Of the data."""
-        return joined(self.handle.directory, self.record.path) if self.record.path else joined(self.handle.entry, DATA)
+        return joined(self.handle.directory, self.record.path)
 
     @property
     def is_in_snapshot(self) -> bool:
@@ -98,8 +97,8 @@ async def data_of(tree: Tree, entry: CatalogEntry) -> int:
         found = None if is_unfinished else await snapshot_of(tree, entry)
         return found.root if found else 0
     ino = await tree.find(entry.path)
-    if not ino or entry.handle.kind is HandleKind.SNAPSHOT:
-        return ino
+    if not ino:
+        return 0
     is_own = await tree.xattr(entry.ino, MADE) == b"%d" % ino or await tree.xattr(ino, MARK) == entry.handle.name.encode()
     return ino if is_own else 0
 
@@ -161,7 +160,7 @@ async def erase(tree: Tree, handle: Handle) -> None:
             return
         if found := await snapshot_of(tree, entry):
             await tree.delete_snapshot(found.number)
-    elif handle.kind is HandleKind.VOLUME and (data := await data_of(tree, entry)):
+    elif data := await data_of(tree, entry):
         await tree.remove(entry.path, data, skip_trash=entry.record.skip_trash)
     await _remove(tree, handle.entry, skip_trash=entry.record.skip_trash)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 from typing import TYPE_CHECKING
 
 from grpc import StatusCode
@@ -29,14 +28,10 @@ async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
         begun = await catalog.read(tree, handle)  # a finished snapshot no longer needs its source
         if begun is not None and await tree.xattr(begun.ino, catalog.DELETED):
             raise CsiError(StatusCode.ALREADY_EXISTS, f"{handle} was deleted, but claims still use it; use another name")
-        if begun is not None and not begun.is_in_snapshot and not await catalog.data_of(tree, begun):
-            await catalog.erase(tree, handle)  # version 0.2 has not finished its clone
-            begun = None
         path = begun.record.path if begun else await _path(tree, source, handle)
-        record = Record(name=name, source=str(source), path=path, skip_trash=begun is None or begun.record.skip_trash)
+        record = Record(name=name, source=str(source), path=path, skip_trash=True)
         async with catalog.entered(tree, handle, record) as entry:
-            if entry.is_in_snapshot:
-                await tree.hold_snapshot(await _create_once(tree, entry, source))
+            await tree.hold_snapshot(await _create_once(tree, entry, source))
             return await _described(tree, handle)
 
 
@@ -61,12 +56,7 @@ async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
     if found := await catalog.snapshot_of(tree, entry):
         return found.number
     claim, ino = await catalog.existing(tree, source)
-    try:
-        await tree.create_snapshot(claim.path, ino, entry.handle.name)
-    except CsiError as error:
-        if error.code is not StatusCode.PERMISSION_DENIED:
-            raise
-        raise CsiError(error.code, f"{error}. After an upgrade from 0.2, run `keelfs cluster finalize` first") from error
+    await tree.create_snapshot(claim.path, ino, entry.handle.name)
     if found := await catalog.snapshot_of(tree, entry):
         return found.number
     await catalog.existing(tree, source)  # NOT_FOUND if the claim was deleted meanwhile
@@ -74,12 +64,9 @@ async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
 
 
 async def _described(tree: Tree, handle: Handle) -> csi.Snapshot:
-    entry, ino = await catalog.existing(tree, handle)
+    entry, _ = await catalog.existing(tree, handle)
     snapshot = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
     if found := await catalog.snapshot_of(tree, entry):
         snapshot.size_bytes = found.size
         snapshot.creation_time.FromNanoseconds(found.created_ns)
-    elif directory := await tree.child(await tree.find(posixpath.dirname(handle.entry)), handle.name):
-        snapshot.size_bytes = (await tree.account(ino)).bytes_used
-        snapshot.creation_time.FromSeconds(directory.mtime_s)  # the clone of version 0.2 was the last change of the entry
     return snapshot

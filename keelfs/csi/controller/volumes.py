@@ -171,8 +171,7 @@ async def _snapshot_to_mount(tree: Tree, wanted: VolumeRequest) -> CatalogEntry 
     source = wanted.source
     if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
         return None
-    entry = await catalog.read(tree, source)
-    return entry if entry and entry.is_in_snapshot else None
+    return await catalog.read(tree, source)
 
 
 async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> None:

@@ -134,7 +134,7 @@ def _add_options(pod: Json, options: PodOptions) -> None:
 
 
 def digest_of(pod: Json, secret: Secret) -> str:
-    """Changes when the mount needs another pod. An image of version 0.2 reads the bucket's keys only when it starts."""
+    """Changes when the mount needs another pod, or other keys of the bucket."""
     return digest(pod["spec"], pod["metadata"]["labels"], pod["metadata"]["annotations"], secret.store_variables)
 
 

@@ -17,7 +17,6 @@ from keelfs.gateway.tree import ignoring
 
 PAGE_MAX: Final = 1000
 BUCKETS_MAX: Final = 1_000_000
-_TOKEN: Final = b" "  # before the key. A 0.2 gateway behind the same balancer writes a stamp before it
 _CONFIGURATION_MAX: Final = 64 << 10
 _BUCKET: Final = re.compile(rb"(?![0-9]+(\.[0-9]+){3}$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
@@ -92,14 +91,14 @@ async def _list_objects_v2(call: Call) -> Reply:
     query = call.request.query
     token, start = query.get("continuation-token"), query.get("start-after")
     try:
-        last = base64.urlsafe_b64decode(token).decode().partition(" ")[2] if token else start or ""
+        last = base64.urlsafe_b64decode(token).decode() if token else start or ""
     except ValueError as error:
         raise S3Error("InvalidArgument", "the continuation token is not from this gateway") from error
     page = await _page(call, last.encode())
     more = elements(
         KeyCount=len(page.objects) + len(page.prefixes),
         ContinuationToken=token,
-        NextContinuationToken=base64.urlsafe_b64encode(_TOKEN + page.last) if page.is_truncated else None,
+        NextContinuationToken=base64.urlsafe_b64encode(page.last) if page.is_truncated else None,
         StartAfter=None if start is None else shown(call, start.encode()),
     )
     return _result("ListBucketResult", call, page, more, "Contents", call.owner() if query.get("fetch-owner") == "true" else "")

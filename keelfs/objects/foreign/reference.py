@@ -30,7 +30,7 @@ class Reference(NamedTuple):
     etag: str
     version: str  # empty in a bucket without versions
     offset: int = 0
-    scheme: str = "s3"  # not stored if it is this one, as in version 0.2
+    scheme: str = "s3"
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.bucket}/{self.key}"
@@ -38,8 +38,7 @@ class Reference(NamedTuple):
 
 def encode(reference: Reference, block_id: BlockId) -> bytes:
     """Raises ValueError if the names are too long."""
-    fields = {name: value for name, value in reference._asdict().items() if (name, value) != ("scheme", "s3")}
-    text = json.dumps(fields | {"block": block_id}, ensure_ascii=False).encode()
+    text = json.dumps(reference._asdict() | {"block": block_id}, ensure_ascii=False).encode()
     if len(text) > _TEXT_BYTES:
         raise ValueError(f"the names of {reference} are too long for a reference")
     return _with_footer(text.ljust(_TEXT_BYTES), block_id)
@@ -50,7 +49,7 @@ def parse(found: Buffer, block_id: BlockId) -> Reference | None:
     if len(found) != REFERENCE_BYTES or (data := bytes(found)) != _with_footer(data[:_TEXT_BYTES], block_id):
         return None
     try:
-        fields = {"scheme": "s3"} | json.loads(data[:_TEXT_BYTES].decode())
+        fields = json.loads(data[:_TEXT_BYTES].decode())
         reference = Reference(*(fields[name] for name in Reference._fields))
         "".join((*reference[:4], reference.scheme)).encode()  # they are texts that can be sent
         is_valid = fields["block"] == list(block_id) and type(reference.offset) is int and reference.offset >= 0

@@ -2,7 +2,7 @@
 
 The size is an estimate. A process adds a file's bytes before it writes them, so a crash leaves the size too large. A slow sweep
 counts the files and corrects it. The sweep's position is in the record, so any process takes the next step, however short it
-lives. A missing or damaged record, as in a directory of version 0.2, starts a sweep.
+lives. A missing or damaged record starts a sweep.
 
 The largest limit counts. Only the mountpoint that has set it can lower it at once; others can after a week without it.
 """

@@ -161,7 +161,7 @@ spec:
           # /ready covers the further Raft groups, and ignores a lost one.
           startupProbe:
             exec:
-              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s{{ if gt (int $meta.groups) 1 }} --no-wait-for-groups{{ end }}"]
+              command: [sh, -c, "keelfs cluster promote $POD keel://keelfs-meta.{{ .Release.Namespace }}.svc,localhost --timeout 30s --no-wait-for-groups"]
             periodSeconds: 2
             timeoutSeconds: 90
             failureThreshold: 100000
