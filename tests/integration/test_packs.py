@@ -103,7 +103,7 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
 
 
 def back_up_without_a_snapshot(cluster: Cluster) -> None:
-    """Make a backup that looks like one that a mirror has made."""
+    """Make a backup that looks like one of a damaged volume."""
     cluster.keelfs("volume", "backup", "run", cluster.url)
     (complete,) = (cluster.home / "objects" / "_backups").rglob("complete")
     facts = json.loads(complete.read_text())
