@@ -242,7 +242,7 @@ class UsageAccounting:
         if orphans and account.limits is not None and (budget := self._budget(keys.tree(number))) is not None:
             size, inodes = budgets.overhang(budget, account.limits)
             more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
-            if (size or inodes) and self._txn.get(keys.snapshot_head(budget.volume, 0)) is not None:
+            if size or inodes:
                 note = f"; {budgets.kept_text(budget)}"
         self._require(account, more, keys.TREE, number, note)
 
