@@ -169,6 +169,20 @@ def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path:
         CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
 
 
+def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore) -> None:
+    def probe(**fields: str) -> None:
+        with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:
+            store.probe()
+
+    bucket, key = Bucket.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
+    with FakeStore().running() as internal:
+        with pytest.raises(NoCredentials, match="token_uri must be"):
+            probe(token_uri=f"{internal.endpoint}/token")
+        assert not internal.tokens
+    probe(universe_domain="tenant.invalid")  # the library would derive the names of servers from it
+    assert fake.tokens == 1
+
+
 def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("IDENTITY_ENDPOINT", f"{fake.endpoint}/token")
     monkeypatch.setenv("IDENTITY_HEADER", "any")

@@ -21,6 +21,8 @@ from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import ObjectStoreError
 
 _SCOPES: Final = ("https://www.googleapis.com/auth/cloud-platform",)
+_TOKEN_URIS: Final = ("https://oauth2.googleapis.com/token", "https://accounts.google.com/o/oauth2/token")
+_KEY_FIELDS: Final = ("client_email", "private_key", "private_key_id", "project_id")
 _OF_GCLOUD: Final = "~/.config/gcloud/application_default_credentials.json"
 
 
@@ -85,12 +87,18 @@ class GcsAccount:
         quiet_library("google.auth", keep_errors=True)
         if self._key:  # it may come from a tenant. The other kinds of credentials can read files and run programs
             load: Any = service_account.Credentials.from_service_account_info
-            found = load(json.loads(self._key), scopes=_SCOPES)
+            found = load(self._confined(json.loads(self._key)), scopes=_SCOPES)
             project = found.project_id
         else:
             found, project = google.auth.default(_SCOPES)
         self._project = self._project or project or ""
         return found
+
+    def _confined(self, key: Any) -> dict[str, Any]:
+        """Return the fields of a key that name no server, and its `token_uri` if that is Google's or the store's own."""
+        if (uri := key.get("token_uri")) not in (*_TOKEN_URIS, f"{self._endpoint}/token"):
+            raise no_credentials(self._bucket, f"the key's token_uri must be {_TOKEN_URIS[0]}")
+        return {name: value for name, value in key.items() if name in _KEY_FIELDS} | {"token_uri": uri}
 
     @contextlib.contextmanager
     def _google(self) -> Iterator[None]:
