@@ -16,6 +16,8 @@ _SESSION = hashlib.sha256(b"session")
 #: A secret, and a text with a place for it.
 PLANTED = (
     ("shortlastline==", f"{_PEM.format('BEGIN')}\n{_base64('a', 48)}\n{{}}\n{_PEM.format('END')}"),
+    ("prefixedline==", f"k[1]: {_PEM.format('BEGIN')}\nk[1]: {_base64('b', 48)}\nk[1]: {{}}\nk[1]: {_PEM.format('END')}"),
+    ("keywithoutend", f"{_PEM.format('BEGIN')}\n{{}}"),
     ("escapedkeyline", f'{{{{"event": "{_PEM.format("BEGIN")}\\n{{}}\\n{_PEM.format("END")}"}}}}'),
     (_base64("line of a key", 48), "{}"),
     ("c2lnbmF0dXJl", "cannot use eyJhbGciOiJFUzI1NiJ9.eyJhdWQiOiJrIn0.{} here"),

@@ -36,6 +36,12 @@ def test_what_support_needs_stays():
     assert Redactor(()).text(text) == text
 
 
+@pytest.mark.parametrize("later", ["", "client=-----END PRIVATE KEY-----"])
+def test_a_client_name_that_looks_like_a_key_hides_no_other_line(later):
+    others = "2026-01-01 [warning] refused client=eve.\n" * 2
+    assert others in Redactor(()).text(f"session opened client=-----BEGIN PRIVATE KEY-----\n{others}{later}")
+
+
 def test_a_known_secret_is_removed_in_each_of_its_forms():
     variables = {"MY_PASSWORD": 'a/b"c', "KEELFS_TLS_KEY": "/k.key", "KEELFS_TOKEN_FILE": "/t.jwt", "x": "http://u:p%40ss@h"}
     found = secrets_in(variables.items())
@@ -43,7 +49,7 @@ def test_a_known_secret_is_removed_in_each_of_its_forms():
     assert Redactor(found).text('a/b"c a%2Fb%22c a/b\\"c p@ss') == " ".join(["[redacted]"] * 4)
 
 
-@pytest.mark.parametrize("word", ["a", "token", "://a:", "eyJ", "secret='\\", "-----BEGIN "])
+@pytest.mark.parametrize("word", ["a", "token", "://a:", "eyJ", "secret='\\", "-----BEGIN ", "-----BEGIN PRIVATE KEY-----"])
 def test_hostile_text_does_not_stall_the_patterns(word):
     """A quadratic pattern would run into pytest's time limit."""
     assert Redactor(()).text(word * (bundle.TAIL_BYTES // len(word)))

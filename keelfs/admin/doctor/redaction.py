@@ -19,13 +19,18 @@ _NAME_OF_PATH: Final = re.compile(r"_FILE$|_DIR$|_PATH$|^KEELFS_TLS_KEY$", re.IG
 _URL_PASSWORD: Final = re.compile(r"://[^\s:/@]{0,256}:(\S{1,256})@")
 _WORDS: Final = r"secret|passw|passphrase|token|signature|credential|(?:api|access|private)[_-]?key"
 _VALUE: Final = r"""b?"(?:\\.|[^"\\\n])*"?|b?'(?:\\.|[^'\\\n])*'?|[^\s&<]+"""
+_KEY_BEGIN: Final = "-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----"
+_KEY_END: Final = "-----END [A-Z ]{0,32}PRIVATE KEY-----"
 
 #: The first group of each pattern stays, and the rest of the match is removed.
 _PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE if ignore_case else 0)
     for pattern, ignore_case in (
-        (r"()-----BEGIN [A-Z ]{0,32}PRIVATE KEY-----(?s:.*?)(?:-----END [A-Z ]{0,32}PRIVATE KEY-----|\Z)", False),
-        (r"()\A[A-Za-z0-9+/=\s]*+-----END [A-Z ]{0,32}PRIVATE KEY-----", False),  # the tail of a log begins within a key
+        # A client's name may look like the start of a key. So a key ends before the first line that is not base64.
+        (rf"(){_KEY_BEGIN}(?:.*?{_KEY_END}|.*(?:\n[A-Za-z0-9+/= \t\r]*+(?![^\n]))*+(?:\n{_KEY_END})?)", False),
+        (rf"()\A[A-Za-z0-9+/=\s]*+{_KEY_END}", False),  # the tail of a log begins within a key
+        # If each line has a prefix, _BASE64 finds all lines of a key but the last, short one.
+        (rf"()(?<![A-Za-z0-9+/=])[A-Za-z0-9+/=]++(?=\r?\n.{{0,256}}{_KEY_END})", False),
         (r"()eyJ[\w-]{8,}(?:\.[\w-]*){0,2}", False),  # a token
         (r"()(?:AKIA|ASIA)[A-Z0-9]{16}", False),
         (r"(://)(?:[^\s:/@]{0,256}:\S{1,256}|[^\s/]{1,256})(?=@)", False),
