@@ -241,9 +241,12 @@ def _server_addresses(server: str) -> tuple[Address, ...]:
     return tuple(parse_address(part) for part in (server or settings().listen).split(","))
 
 
-def leads_into(link: Path, target: Path, top: Path) -> bool:
-    """Whether a command for the tree `top` may follow a link. Any other link could be a tenant's way to the files of another.
+def model_folders(link: Path, target: Path) -> tuple[Path, ...]:
+    """The folders `snapshots` and `blobs`, if a link leads from one to the other in a repository of the Hugging Face cache.
 
-    A snapshot in the Hugging Face cache consists of links to the blobs of its repository. These count, too."""
+    A command for a tree follows such a link out of the tree if both folders have one owner. Any other link could be a
+    tenant's way to the files of another. The repository's name counts too, because two tenants may have the same user ID."""
     blobs = target.parent
-    return target.is_relative_to(top) or (blobs.name == "blobs" and link.is_relative_to(blobs.with_name("snapshots")))
+    if blobs.name != "blobs" or not blobs.parent.name.startswith(("models--", "datasets--", "spaces--")):
+        return ()
+    return (snapshots, blobs) if link.is_relative_to(snapshots := blobs.with_name("snapshots")) else ()

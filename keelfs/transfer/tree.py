@@ -21,7 +21,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, times_of
 from keelfs.client.operations import FATTR_MTIME
-from keelfs.config.target import IS_LINK, leads_into
+from keelfs.config.target import IS_LINK, model_folders
 from keelfs.transfer.parallel import completed
 from keelfs.transfer.report import Skipped
 
@@ -78,8 +78,10 @@ class Tree:
             raise Skipped(f"a symbolic link {_BAD_LINKS[error.errno]}") from None
         if not stat.S_ISREG(target.fields.mode):
             raise Skipped("a symbolic link to a directory or special file; only links to regular files are followed")
-        if not leads_into(link, _path(*place.way, place.name), _path(top)):
-            raise Skipped("a symbolic link that leads out of the exported directory; if you trust it, export its target")
+        if not (real := _path(*place.way, place.name)).is_relative_to(_path(top)):
+            owners = {(await self._paths.find(one, follow=False)).fields.uid for one in model_folders(link, real)}
+            if len(owners) != 1:
+                raise Skipped("a symbolic link that leads out of the exported directory; if you trust it, export its target")
         return target
 
     async def top_directory(self, path: bytes, *, make: bool) -> int:

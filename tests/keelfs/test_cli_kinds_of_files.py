@@ -175,6 +175,8 @@ def test_warmup_follows_only_links_that_stay_inside(link: Path, here: Path) -> N
     for top in ("snapshots/1", "snapshots/1/weights", "latest"):
         found = warming.find_files([f"{repository}/{top}"], warming.Report())
         assert [os.path.basename(one.path) for one in found] == ["weights"]
+    os.chown(repository / "blobs", 1000, 1000)
+    assert not list(warming.find_files([f"{repository}/snapshots/1"], warming.Report()))
 
 
 def test_warmup_does_not_follow_a_link_that_is_swapped_in(link: Path, here: Path) -> None:

@@ -238,6 +238,7 @@ def test_export_since_a_snapshot_touches_only_what_has_changed(site: Site, lake:
 
 @pytest.mark.usefixtures("only_moto")
 def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: Lake, top: Path) -> None:
+    top /= "models--org--name"
     (snapshot := top / "snapshots/1").joinpath("onnx").mkdir(parents=True)
     (top / "blobs").mkdir()
     (top / "blobs/abc").write_bytes(MEDIUM)
@@ -246,6 +247,21 @@ def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: La
     assert site.run("export", snapshot, lake.url("p"))["copied"] == {"files": 2, "bytes": 2 * len(MEDIUM)}
     assert {key: lake.get(key) for key in lake.sizes("")} == {"p/model.safetensors": MEDIUM, "p/onnx/model": MEDIUM}
     assert files(site.run("export", snapshot, lake.url("p"))) == {"unchanged": 2}
+
+
+@pytest.mark.usefixtures("only_moto")
+@pytest.mark.parametrize(("above", "owner"), [("tenants", 0), ("models--org--name", 1000)])
+def test_export_follows_no_link_to_the_blobs_of_another_tenant(
+    site: Site, lake: Lake, top: Path, above: str, owner: int
+) -> None:
+    for tenant in ("snapshots", "blobs"):
+        (top / above / tenant).mkdir(parents=True)
+    (top / above / "blobs/secret").write_bytes(b"secret")
+    (top / above / "snapshots/stolen").symlink_to("../blobs/secret")
+    os.chown(top / above / "snapshots", owner, owner)
+    report = site.run("export", top / above / "snapshots", lake.url("p"), code=3)
+    assert "out of the exported directory" in report["failures"][0]["why"]
+    assert not lake.sizes("")
 
 
 @pytest.mark.usefixtures("only_moto")

@@ -18,7 +18,7 @@ from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
 from keelfs.client.warmup import requests
 from keelfs.client.warmup.requests import PIECE_BYTES, Action, Answer
-from keelfs.config.target import keelfs_mounts, leads_into, located
+from keelfs.config.target import keelfs_mounts, located, model_folders
 
 _FAILURES_MAX: Final = 100
 #: A thread takes neighbouring small files together, so that the threads wait for different packs.
@@ -107,7 +107,7 @@ class Report:
 
 def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
     """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
-    below its own directory. One that is found is followed if it leads to a file below the path. See also `leads_into`."""
+    below its own directory. One that is found is followed if it leads to a file below the path. See also `model_folders`."""
     mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
     seen: set[tuple[int, int]] = set()
     for top in paths:
@@ -151,9 +151,13 @@ def _named(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result
         raise OSError(errno.EXDEV, _NOT_OURS)
     if real != path:
         link = next((one for one in (*reversed(path.parents), path) if one.is_symlink()), path)
-        if not leads_into(link, real, link.parent):
+        if not _leads_into(link, real, link.parent):
             raise OSError(errno.EXDEV, f"the symbolic link {link} leads out of its directory; if you trust it, name its target")
     return real, found
+
+
+def _leads_into(link: Path, target: Path, top: Path) -> bool:
+    return target.is_relative_to(top) or len({folder.lstat().st_uid for folder in model_folders(link, target)}) == 1
 
 
 def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
@@ -175,7 +179,7 @@ def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str,
                     found.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
                     continue
                 target, facts = _followed(entry.name, fd)
-                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and leads_into(real / entry.name, target, top):
+                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and _leads_into(real / entry.name, target, top):
                     found.append((os.path.join(path, entry.name), facts))
     return found
 
