@@ -62,6 +62,8 @@ _LEDGER_WITHOUT: Final = struct.Struct(">BQQQQIB")
 _WITHOUT_ACL: Final = 1
 #: For a volume with a trash: the same bits, and its days.
 _LEDGER_TRASH: Final = struct.Struct(">BQQQQIBI")
+#: For a volume that has moved to another store: the same, and its lowest new slice.
+_LEDGER_MOVED: Final = struct.Struct(">BQQQQIBIQ")
 _TRASH: Final = struct.Struct(">BQI")
 _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
@@ -378,9 +380,11 @@ def encode_ledger(ledger: Ledger) -> bytes:
 
 
 def encode_ledger_of(used: int, inodes: int, settings: Settings) -> bytes:
-    capacity, capacity_inodes, inline, acl, trash_days = settings
+    capacity, capacity_inodes, inline, acl, trash_days, slices_min = settings
+    without = 0 if acl else _WITHOUT_ACL
+    if slices_min:
+        return _LEDGER_MOVED.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days, slices_min)
     if trash_days:
-        without = 0 if acl else _WITHOUT_ACL
         return _LEDGER_TRASH.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days)
     if acl:
         return _LEDGER.pack(VERSION, used, inodes, capacity, capacity_inodes, inline)
@@ -391,11 +395,12 @@ def decode_ledger(value: bytes) -> Ledger:
     if len(value) == _LEDGER.size:
         used, inodes, capacity, capacity_inodes, inline = _unpack(_LEDGER, value, "ledger")
         return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline))
-    if len(value) == _LEDGER_TRASH.size:
-        used, inodes, capacity, capacity_inodes, inline, without, days = _unpack(_LEDGER_TRASH, value, "ledger")
-        if without not in (0, _WITHOUT_ACL) or not days:
+    if len(value) in (_LEDGER_TRASH.size, _LEDGER_MOVED.size):
+        layout = _LEDGER_TRASH if len(value) == _LEDGER_TRASH.size else _LEDGER_MOVED
+        used, inodes, capacity, capacity_inodes, inline, without, *rest = _unpack(layout, value, "ledger")
+        if without not in (0, _WITHOUT_ACL) or not rest[-1]:
             raise _corrupt("ledger", value)
-        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, days))
+        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, *rest))
     used, inodes, capacity, capacity_inodes, inline, without = _unpack(_LEDGER_WITHOUT, value, "ledger")
     if without != _WITHOUT_ACL:
         raise _corrupt("ledger", value)

@@ -208,6 +208,7 @@ class Settings(NamedTuple):
     inline_bytes: int
     acl: bool = True  # POSIX ACLs are enforced; if not, existing ones are kept
     trash_days: int = 0  # for how long removed files can be restored; 0 = no trash
+    slices_min: int = 0  # new objects of lower slices are refused: they may be in a store that the volume has left
 
     @property
     def inodes_max(self) -> int:

@@ -1,8 +1,8 @@
 """Parses and checks the settings of a volume.
 
-`settings_json` is stored unchanged. The state machine uses five of its fields (model.Settings): capacity_bytes and
-capacity_inodes (0 or absent = no limit; the root counts as one inode), inline_bytes (absent = 4096), acl (absent = true) and
-trash_days (absent = 0).
+`settings_json` is stored unchanged. The state machine uses six of its fields (model.Settings): capacity_bytes and
+capacity_inodes (0 or absent = no limit; the root counts as one inode), inline_bytes (absent = 4096), acl (absent = true),
+trash_days and slices_min (absent = 0).
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ def parse_settings(text: str) -> Settings:
         if not isinstance(value, str) or len(value) > longest:
             raise FsError(errno.EINVAL, f"settings_json: {name} is a text of at most {longest} characters")
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
-    return Settings._make([*(_field(fields, name, *bounds) for name, bounds in _FIELDS.items()), has_acl, trash_days])
+    limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
+    return Settings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
 
 
 def parse_object(text: str) -> dict[str, object]:

@@ -58,6 +58,7 @@ class VolumeSettings:
     compression: Compression | None = None  # of new objects; None if the volume never had any
     encryption: Encryption | None = None
     sources: tuple[str, ...] = ()  # URLs of the prefixes whose objects may be read in place
+    store_since: int = 0  # lower slice numbers were leased before the last move to another store
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""
@@ -117,6 +118,7 @@ class VolumeSettings:
             compression,
             encryption,
             _sources(found.pop("sources", [])),
+            _size(found, "store_since", 0, 0, 1 << 63),
         )
 
 

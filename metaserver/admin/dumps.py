@@ -44,7 +44,10 @@ STALL_S: Final = 900.0
 NODES_MAX: Final = 1024  # of a batch
 
 #: Settings that are a volume's own and not its dump's.
-_OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_lost", "backup_last_s", "backup_error")
+_OWN: Final = (
+    *("uuid", "prefix", "origins", "backup_last_s", "backup_error"),
+    *("far_store", "store_since", "slices_min", "store_lost"),
+)
 
 
 class _Failed(Exception):

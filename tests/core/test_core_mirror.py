@@ -195,7 +195,7 @@ def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_
     other.take(end)
     assert list(reads.volumes(copy.store)) == list(reads.volumes(other.store))
     [volume] = reads.volumes(copy.store)
-    assert volume.settings_json == '{"far_store":"file:///x","store":"file:///own"}'
+    assert volume.settings_json == '{"far_store":"file:///x","store":"file:///own","store_since":1}'
     assert whole.keys() <= copy.state().keys()
     assert list(invariants.check(copy.store)) == []
 

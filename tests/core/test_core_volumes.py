@@ -10,15 +10,19 @@ import errno
 import json
 from typing import Any
 
+import pytest
+from core_world import World
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
 from keelfs.core.cluster import mirror
+from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
 from keelfs.core.errors import FsError
-from keelfs.core.model import Ino, KeyChange, Limits, Volume
+from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
+from keelfs.core.ops import compact_chunk
 from keelfs.metaserver.store.memory_store import MemoryStore
 from tests import acl_text
 
@@ -248,3 +252,29 @@ def test_only_a_change_of_a_store_moves_data() -> None:
     assert not e.SetVolume(1, json.dumps({"backup_error": "cannot write to the store"})).moves_data
     assert e.SetVolume(1, '{"far_store":""}').moves_data
     assert e.SetVolume(1, '{"st\\u006fre":"file:///a"}').moves_data
+
+
+@pytest.mark.parametrize("kind", ["commit", "create", "compact", "repack"])
+def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kind: str) -> None:
+    def commit(number: int, pos: int = 0, data: bytes = b"") -> e.Op:
+        return e.CommitSlices(ino, (e.NewSlice(0, pos, number, 3, 0, 3, data),), 0, False)
+
+    def adding(number: int) -> e.Op:
+        if kind == "create":
+            new, data = world.do(e.LeaseIds(e.LEASE_INODES, 1)).first, e.NewSlice(0, 0, number, 3, 0, 3)
+            return e.CreateFiles((e.NewFile(world.root, 0o644, 0, None, None, None, b"g", Ino(new), 0, 0, 0, 0, data),), ROOT)
+        digest = compact_chunk.digest(extents.decode(world.txn.data[keys.chunk(ino, 0)]))
+        repack = e.Repack(number, 3, (CopiedRange(old, 0, 3, 0),), ((ino, 0),))
+        return {"commit": commit(number), "compact": e.CompactChunk(ino, 0, number, ((0, 3),), digest), "repack": repack}[kind]
+
+    world = World()
+    ino = world.inode_of(e.MkNod(world.root, b"f", 0o100644, 0, 0, e.ROOT)).ino
+    old = world.do(e.LeaseIds(e.LEASE_SLICES, 3)).first
+    world.serve(e.SetVolume(world.volume, '{"store":"file:///new","far_store":"file:///old"}'))
+    assert not world.do(commit(old)).errno
+    since = json.loads(reads.volume(world.txn, world.volume).settings_json)["store_since"]
+    world.serve(e.SetVolume(world.volume, json.dumps({"slices_min": since})))
+    assert world.do(adding(old + 1)).errno == errno.EIO
+    assert not world.do(adding(world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first)).errno
+    assert not world.do(commit(old + 2, 3, b"abc")).errno  # inline data is in no store
+    assert not invariants.check(world.txn)

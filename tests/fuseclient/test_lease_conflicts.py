@@ -11,6 +11,7 @@ import stat
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lease_scene import Mount, Scene, scene
@@ -270,6 +271,19 @@ async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_
                 assert both.harness.server.leader_state.sessions.dormant
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+    async def change(**changes: object) -> Any:
+        changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+        return json.loads(changed.settings_json)
+
+    async with both.away(), both.harness.admin_stub() as stub:
+        await both.one.write("d/new", MINE)
+        async with meanwhile(both):
+            moving = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
+            await change(slices_min=moving["store_since"])
+    assert await set_aside(both) == {"d/new": MINE, "e/other": OTHER}
 
 
 def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:

@@ -3,9 +3,10 @@
     1. Test the new store, and claim it for this volume.
     2. Set the new store in the volume's settings, and the old one as `far_store`. Mounts learn of it at once. They write to the
        new store, and read from the old one what the new one lacks.
-    3. Copy the objects that the metadata refer to, again after all mounts have reconnected.
-    4. Remove the old store from the settings. Nothing is deleted there. The leader closes the volume's dormant sessions,
-       because their uncommitted objects were not copied. A mount that comes back sets those files aside.
+    3. Copy the objects that the metadata refer to, and wait until all mounts have reconnected.
+    4. Set `slices_min`. From then on the servers refuse new objects that may be only in the old store. Copy the rest.
+    5. Remove the old store from the settings. Nothing is deleted there. The leader closes the volume's dormant sessions,
+       so that a mount that comes back sets its files aside whole.
 
 After a failure, the same command continues. The volume can be used all the time, as long as both stores work.
 """
@@ -32,7 +33,7 @@ from keelfs.objects.stores import make_store, open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
-#: A mount commits written data within 5 s. After that, no new slice refers to blocks that are only in the old store.
+#: A mount commits written data within 5 s. The move waits longer than that, so that step 4 refuses no ordinary write.
 SETTLE_S: Final = 10.0
 _FOLLOW_S: Final = 120.0
 _POLL_S: Final = 0.2
@@ -59,9 +60,10 @@ def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *
         _in_group(client, name, copy)
         _in_group(client, name, partial(_wait_for_mounts, name=name))
         time.sleep(settle_s)
+        since = VolumeSettings.parse(client.volume(name).settings_json).store_since
+        client.set_volume(name, json.dumps({"slices_min": since}))
         _in_group(client, name, copy)
         client.set_volume(name, json.dumps({"far_store": ""}))
-        _in_group(client, name, copy)  # what a mount committed meanwhile
         _withdraw(volume, old)
     prefixes = ", ".join(f"{prefix}/" for prefix in (settings.prefix or name, f"_backups/{settings.prefix or name}"))
     say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")

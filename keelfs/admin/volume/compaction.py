@@ -301,6 +301,8 @@ async def _prepare(
     with store_errors("the volume's object store does not work"):
         store = await asyncio.to_thread(VolumeStore, found)
         stack.callback(store.close)
+        meta.events.attached.subscribe(lambda attachment: store.follow(attachment.settings))  # the data may move meanwhile
+        store.follow(meta.settings)
         if not found.mirror_store:
             await asyncio.to_thread(ownership.require, store, objects.prefix, OwnerId(meta.attachment.cluster, found.uuid))
     settings = DataSettings(

@@ -119,7 +119,8 @@ async def unlocked_keyring(meta: MetaClient, source: KeySource | None) -> Keyrin
         # A restored or promoted cluster may never have had the newest key. It has none of this mount's slice numbers either.
         keyring.follow(attachment.settings, may_go_back=not meta.session_id or attachment.cluster != cluster)
         cluster = attachment.cluster
-        meta.slice_ids.skip_to(keyring.first_slice)  # new data gets the newest key
+        # New data gets the newest key, and a number that the end of a move to another store does not refuse.
+        meta.slice_ids.skip_to(max(keyring.first_slice, attachment.settings.store_since))
 
     meta.events.attached.subscribe(follow)
     await asyncio.to_thread(keyring.unlock)

@@ -90,7 +90,7 @@ class Packer:
         """Make a commit fit to spill, and return its plain data for `add`. None: no pack takes it now, so discard it."""
         parts = [piece.data for piece in commit.slices]
         size = sum(map(len, parts))
-        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # it has an old data key
+        if self._next_slice is not None and self._next_slice < self._slice_ids.floor:  # from before a new data key or store
             self._slice_ids.settled(self._next_slice)
             self._next_slice = None
         if self._next_slice is None:

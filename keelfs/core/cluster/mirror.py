@@ -30,7 +30,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster import chosen, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
@@ -150,7 +150,7 @@ def settings_for_mount(txn: ReadTxn, volume: Volume) -> str:
     return _changed(volume.settings_json, near_store=at.store.url)
 
 
-def _changed(settings_json: str, **changes: str) -> str:
+def _changed(settings_json: str, **changes: object) -> str:
     return json.dumps(json.loads(settings_json or "{}") | changes, sort_keys=True, separators=(",", ":"))
 
 
@@ -321,5 +321,6 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
         part = chosen.of_volume(op.only, volume.name)
         if before != op.store and part is not Part.NONE and not volume.away:
             is_whole = op.whole and part is Part.ALL
-            settings = _changed(volume.settings_json, store=op.store, **({} if is_whole else {"far_store": before}))
+            moving = {} if is_whole else {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
+            settings = _changed(volume.settings_json, store=op.store, **moving)
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

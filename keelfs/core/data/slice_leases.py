@@ -21,6 +21,7 @@ from keelfs.core import codec, keys
 from keelfs.core.data import slice_uses
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Settings
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 Ranges = Sequence[tuple[int, int]]
@@ -57,6 +58,12 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, byte
         key = keys.slice_uses(slice_uses.page_of(number, first, last))
         pages[key] = slice_uses.added(pages.get(key) or txn.get(key), session, use)
     return pages
+
+
+def require_in_store(settings: Settings, number: int) -> None:
+    """EIO for a new slice whose objects may be only in a store that the volume has left. A move copies only committed ones."""
+    if number < settings.slices_min:
+        raise FsError(errno.EIO, f"slice {number} was begun before the volume moved to another store; write the data again")
 
 
 def write(txn: WriteTxn, pages: dict[bytes, bytes]) -> None:

@@ -75,7 +75,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if inode.flags:
         require_mutable(inode)
     new, joined = require_slices(op.slices)
-    require_inline_limits(txn, op.slices, inode.volume, ctx.accounting.settings(inode.volume), op.spills)
+    settings = ctx.accounting.settings(inode.volume)
+    require_inline_limits(txn, op.slices, inode.volume, settings, op.spills)
     try:
         pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
     except FsError:
@@ -83,6 +84,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         if op.append or len(rest) == len(op.slices):
             raise
         return apply(txn, ctx, replace(op, slices=rest))
+    for one in op.slices if settings.slices_min else ():
+        if one.slice and not (one.joins or one.data):
+            slice_leases.require_in_store(settings, one.slice)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")

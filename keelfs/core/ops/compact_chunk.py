@@ -42,6 +42,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
         raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
     row = _laid(old, op)
+    slice_leases.require_in_store(ctx.accounting.settings(inode.volume), op.slice)
     pages = slice_leases.prepare(txn, ctx.session, [Use(op.slice)])
     after = extents.replace(value, start, end, row)
     if len(after.value) > len(value):

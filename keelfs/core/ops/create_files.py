@@ -153,6 +153,7 @@ class _Batch:
             commit_slices.require_inline_limits(txn, (data,), volume, self._ctx.accounting.settings(volume), self._op.spills)
             txn.put(keys.inline(data.slice), data.data)
         elif not data.joins:
+            slice_leases.require_in_store(self._ctx.accounting.settings(volume), data.slice)
             digests.keep(txn, volume, data.slice, data.size, data.digests)
         value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
         txn.put(keys.chunk(ino, 0), value)

@@ -45,6 +45,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
             changes.append((inode, index, old, new))
     if not changes:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")
+    slice_leases.require_in_store(ctx.accounting.settings(changes[0][0].volume), op.slice)
     slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, [Use(op.slice)]))
     digests.keep(txn, changes[0][0].volume, op.slice, op.size, op.digests)
     share(txn, [Held(op.slice, op.size, False)] * (len(changes) - 1))

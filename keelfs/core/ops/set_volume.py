@@ -5,6 +5,9 @@
 below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
 (trash.py). `compression` and `encryption` have rules of their own (data/encoding.py), and so has `sources` (data/sources.py).
 `slices_from` is not stored: it raises the counter of slice numbers when the volume claims a store (cluster/forks.py).
+
+A `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have objects
+in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ CHANGEABLE: Final = frozenset(
 )
 #: What commands record in the volume's settings: the results of its backups, and where its data is
 #: (keelfs/admin/stores/moving.py).
-NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store", "store_lost"})
+NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store", "slices_min", "store_lost"})
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
@@ -47,6 +50,8 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
         old.pop("store_lost", None)
     if not encoding.SETTINGS.isdisjoint(changes):
         changes = encoding.changed(old, changes, numbers.counter(txn, keys.NEXT_SLICE))
+    if changes.get("far_store"):
+        changes["store_since"] = numbers.counter(txn, keys.NEXT_SLICE)
     text = json.dumps(sources.checked(old | changes), sort_keys=True, separators=(",", ":"))
     settings = parse_settings(text)
     arrivals: Arrivals = ()
