@@ -244,6 +244,11 @@ def with_encoding_of(other_json: str, settings_json: str) -> str:
     return json.dumps(json.loads(settings_json) | taken) if taken else settings_json
 
 
+def store_since(settings_json: str) -> int:
+    """The first slice number that was leased after a stored volume had got its present store."""
+    return int(json.loads(settings_json).get("store_since", 0))
+
+
 def block_bytes(settings_json: str) -> int:
     """The size of a block of a stored volume."""
     return int(json.loads(settings_json).get("block_bytes", _FIELDS["block_bytes"][0]))

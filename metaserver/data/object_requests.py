@@ -33,7 +33,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
+from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX, is_checkable
 
 #: What a request is charged to its identity's share: about the time to sign a full answer.
 _REQUEST_S: Final = 0.0005
@@ -153,7 +153,13 @@ class ObjectRequests:
         slice_leases.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
         chunk = slices.chunk_at(self._txn, inode, m.chunk)
         compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # before any use of the store
-        objects, lane = self._objects_of(reads.volume(self._txn, stream.volume)), stream.lane
+        volume = reads.volume(self._txn, stream.volume)
+        # The session must have had no URL for this slice in a second store, where it could put other bytes.
+        if not is_checkable(m.slice):
+            raise FsError(errno.EPERM, f"slice {m.slice} has no number for a checked copy")
+        if m.slice < settings.store_since(volume.settings_json):
+            raise FsError(errno.EAGAIN, f"slice {m.slice} was leased before the volume moved to another store; copy again")
+        objects, lane = self._objects_of(volume), stream.lane
         check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.owner)
         await check.require_same(chunk, op)
         return pb.Response(data=b"" if guard is None else guard.proof(change))

@@ -24,13 +24,15 @@ from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Mode
+from keelfs.core.entry import SetVolume
 from keelfs.core.inode.inode_flags import APPEND
 from keelfs.objects import block
 from keelfs.objects.stores import open_store
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import is_checkable
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
-from tests.access.test_presigned_urls import BLOCK, contents, new_slice
+from tests.access.test_presigned_urls import BLOCK, contents
 from tests.metaserver.stream_peer import ino_of
 
 SLICES_MAX = 16
@@ -65,9 +67,14 @@ class Log:
         self.stack.push_async_callback(path.close)
         return path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=self.ino)))).attr))
 
-    async def copy(self, data: bytes) -> pb.CompactChunk:
+    async def number(self) -> int:
+        """For a checked copy."""
+        first = (await self.eve.change(lease_ids=pb.LeaseIds(kind=2, count=4096))).first
+        return next(filter(is_checkable, range(first, first + 4096)))
+
+    async def copy(self, data: bytes, number: int = 0) -> pb.CompactChunk:
         """Upload `data`, and describe a compaction that replaces the whole file by it."""
-        number, known = await new_slice(self.eve), await self.service.read_with_owners(self.ino, 0)
+        number, known = number or await self.number(), await self.service.read_with_owners(self.ino, 0)
         self.store.put(
             self.names.key(number, 0, len(data)), [block.encode(data, block.BlockId(self.uuid, number, 0, len(data)))]
         )
@@ -118,10 +125,29 @@ async def test_a_compaction_cannot_alter_or_lose_a_byte(log: Log) -> None:
         assert (await eve.read(check_copy=check_of(forged))).errno == errno.EPERM
         forged.proof = proof
         assert (await eve.change(compact_chunk=forged)).errno == errno.EAGAIN
-    forged.slice = await new_slice(eve)  # has no object
+    forged.slice = await log.number()  # has no object
     assert (await eve.read(check_copy=check_of(forged))).errno == errno.ENODATA
     honest.proof = proof
     assert (await eve.change(compact_chunk=honest)).count == 2
     assert await contents(await log.opened()) == data
     honest.digest = compaction.digest((await log.service.read_with_owners(log.ino, 0)).extents)
     assert (await eve.read(check_copy=check_of(honest))).errno == errno.EINVAL  # only new slices are compared
+
+
+async def test_the_leader_confirms_no_copy_of_which_a_second_store_may_have_other_bytes(log: Log, tmp_path: Path) -> None:
+    await append(await log.opened(), [data := os.urandom(500)])
+    ordinary, early = await log.copy(data, await log.number() ^ 1), await log.copy(data)
+    assert (await log.eve.read(check_copy=check_of(ordinary))).errno == errno.EPERM  # a mirror would sign its upload
+    (tmp_path / "new").mkdir()
+    await log.site.apply(SetVolume(1, json.dumps({"store": f"file://{tmp_path}/new", "far_store": log.store.url})))
+    eve = await log.site.client("eve").peer(subdir=b"home", session=log.eve.attached.session, secret=log.eve.attached.secret)
+    assert (await eve.read(check_copy=check_of(early))).errno == errno.EAGAIN  # it could still upload to the new store
+
+
+async def test_a_copy_that_the_leader_cannot_read_replaces_nothing(log: Log, tmp_path: Path) -> None:
+    await append(await log.opened(), [os.urandom(500)])
+    forged = await log.copy(bytes(500))
+    (tmp_path / "store").rename(tmp_path / "out of the leader's reach")
+    answer = await log.eve.read(check_copy=check_of(forged))
+    assert (bool(answer.errno), answer.data) == (True, b"")
+    assert (await log.eve.change(compact_chunk=forged)).errno == errno.EPERM

@@ -21,6 +21,7 @@ from keelfs.client.data.presigned import PresignedStore
 from keelfs.csi.node import credentials as node
 from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
+from keelfs.metaserver.buckets import Block
 from keelfs.objects.cloud import connection
 from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.bucket import Bucket
@@ -181,6 +182,15 @@ def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore)
         assert not internal.tokens
     probe(universe_domain="tenant.invalid")  # the library would derive the names of servers from it
     assert fake.tokens == 1
+
+
+async def test_a_mirror_signs_no_upload_of_a_checked_copy_to_its_own_store(fake: FakeStore) -> None:
+    stores = {name: f"s3://{name.replace('_', '-')}?endpoint={fake.endpoint}" for name in ("store", "near_store")}
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps(stores), "cluster")
+    with mock.patch.object(volume, "_require_writable"):
+        ordinary, checked = [(await volume.sign([Block(number, 0, 1)], writing=True))[0] for number in (1025, 1024)]
+    assert [url.split("/")[3] for url in ordinary.put] == ["near-store", "store"]
+    assert [url.split("/")[3] for url in (*checked.put, *checked.get)] == ["store", "store"]
 
 
 def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:

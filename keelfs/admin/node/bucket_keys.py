@@ -36,6 +36,7 @@ from keelfs.objects.slices import Extent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import is_checkable
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -173,7 +174,8 @@ class _Volume:
             if writing:
                 await self._require_writable(_FRESH_S)
             signers = await self._signers()
-            sign = partial(self._sign, signers, self._written if writing else (), blocks, stored_bytes)
+            first = len(self._written) - 1 if writing and any(is_checkable(block.slice) for block in blocks) else 0
+            sign = partial(self._sign, signers[first:], self._written[first:] if writing else (), blocks, stored_bytes)
             if any(one.is_slow for one in signers):
                 return await asyncio.get_running_loop().run_in_executor(self._primary.signing_threads, sign)
             return sign()

@@ -85,15 +85,18 @@ class Compactor:
 
     async def relieve(self, ino: int, chunk: int) -> bool:
         """Make some room in a chunk that has reached its limits. False: it has not. Raises FsError."""
-        extents_max = compaction.EXTENTS_MAX
+        extents_max, checkable = compaction.EXTENTS_MAX, False
         while True:
             known = await self._service.read_with_owners(ino, chunk)
             plan = compaction.relief(known.extents, extents_max)
             if plan is None:
                 return False
             try:
-                await self._carry_out(ino, chunk, plan, known)
+                await self._carry_out(ino, chunk, plan, known, checkable=checkable)
             except (Refusal, ObjectMissing) as error:
+                if isinstance(error, Refusal) and error.errno == errno.EPERM and not checkable:
+                    checkable = True  # only appends are allowed, so the leader must see that a copy has the same bytes
+                    continue
                 if isinstance(error, Refusal) and error.errno != errno.EAGAIN:
                     raise
                 if extents_max > _EXTENTS_MIN:  # others change the chunk: a smaller part has a better chance
@@ -123,23 +126,29 @@ class Compactor:
             len(payload), upload, lambda number, digests: self._service.repack(number, digests, sources, chunks)
         )
 
-    async def _carry_out(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap) -> Gain:
+    async def _carry_out(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap, *, checkable: bool = False) -> Gain:
         fewer = await self._new_slice(
             plan.size,
             lambda number: self._copy(ino, chunk, number, plan, known),
             lambda number, digests: self._service.compact(
                 ino, chunk, number, plan.ranges, compaction.digest(plan.seen), digests, fills=plan.fills
             ),
+            checkable=checkable,
         )
         _log.debug("a chunk was compacted", ino=ino, chunk=chunk, fewer=fewer, copied=plan.size)
         return _gain(plan, fewer)
 
     async def _new_slice(
-        self, size: int, upload: Callable[[int], Awaitable[bytes]], commit: Callable[[int, bytes], Awaitable[int]]
+        self,
+        size: int,
+        upload: Callable[[int], Awaitable[bytes]],
+        commit: Callable[[int, bytes], Awaitable[int]],
+        *,
+        checkable: bool = False,
     ) -> int:
         """Upload and commit a slice under a new number, and return the commit's count. After a failure its objects are removed,
         unless the outcome of the commit is unknown."""
-        number = await self._service.new_slice_id()
+        number = await self._service.new_slice_id(checkable=checkable)
         try:
             digests = await upload(number)
         except (FsError, ObjectMissing):

@@ -16,6 +16,7 @@ from typing import Final
 from keelfs.base.errors import FsError
 from keelfs.client.session.meta_api import MetaApi
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import is_checkable
 
 INODES: Final = 1
 SLICES: Final = 2
@@ -38,8 +39,14 @@ class IdRanges:
         self._unsettled: dict[int, int] = {}  # first -> how many
         self._returned: list[int] = []
 
-    def take(self) -> int | None:
-        """Return a number never issued before, or None if there is none right now (a lease is then under way)."""
+    def take(self, *, checkable: bool = False) -> int | None:
+        """Return a number never issued before, or None if there is none right now (a lease is then under way).
+        `checkable`: for a copy that the leader is to check."""
+        while (number := self._take_any()) is not None and self._kind == SLICES and is_checkable(number) != checkable:
+            self.settled(number)
+        return number
+
+    def _take_any(self) -> int | None:
         if self._left <= self._low_water and self._lease is None:
             self._begin_lease()
         if not self._left:
@@ -53,9 +60,9 @@ class IdRanges:
             self._ranges[0] = first[1:]
         return number
 
-    async def next(self) -> int:
+    async def next(self, *, checkable: bool = False) -> int:
         """Return a number never issued before, waiting for a lease if necessary. Raises FsError if none can be leased."""
-        while (number := self.take()) is None:
+        while (number := self.take(checkable=checkable)) is None:
             await self.available()
         return number
 

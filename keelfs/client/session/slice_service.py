@@ -8,7 +8,6 @@ of one slice are never split between two requests.
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import Awaitable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -19,6 +18,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.objects.slices import ZEROS, ChunkMap, Extent, NewSlice
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.url_limits import is_checkable
 
 #: Below docs/internals/client-protocol.md's limits for one request.
 COMMIT_SLICES_MAX: Final = 1024
@@ -41,9 +41,9 @@ class MetaSliceService:
         self._client = client
         self._reservation = reservation
 
-    async def new_slice_id(self) -> int:
+    async def new_slice_id(self, *, checkable: bool = False) -> int:
         """Return a number never used before. It comes from a range leased in advance, so this seldom waits."""
-        return await self._client.slice_ids.next()
+        return await self._client.slice_ids.next(checkable=checkable)
 
     def settled(self, slice_id: int) -> None:
         """The slice is committed, or never will be. Call this once for each number, when that is certain."""
@@ -181,14 +181,9 @@ class MetaSliceService:
         op = pb.CompactChunk(ino=ino, chunk=chunk, slice=slice_id, digest=digest, digests=digests, fills=fills)
         op.pos.extend([pos for pos, _ in ranges])
         op.len.extend([length for _, length in ranges])
-        try:
-            return (await self._client.change(pb.Request(compact_chunk=op))).count
-        except Refusal as refusal:
-            if refusal.errno != errno.EPERM or not fills:
-                raise
-        # Only appends are allowed, and the writer needs room: the leader must see that the copy has the same bytes.
-        check = pb.CheckCopy(ino=ino, chunk=chunk, slice=slice_id, pos=op.pos, len=op.len, digest=digest)
-        op.proof = (await self._client.read(pb.Request(check_copy=check))).data
+        if is_checkable(slice_id):
+            check = pb.CheckCopy(ino=ino, chunk=chunk, slice=slice_id, pos=op.pos, len=op.len, digest=digest)
+            op.proof = (await self._client.read(pb.Request(check_copy=check))).data
         return (await self._client.change(pb.Request(compact_chunk=op))).count
 
     async def next_chunk(self, ino: int, chunk: int) -> int:
