@@ -2,7 +2,7 @@
 
     python -m bench.s3_server PORT
 
-It shares the machine with the system that is measured, so it does as little as it can: it checks no signatures and computes
+It shares the machine with the system that is measured, so it does as little as it can: it checks no signatures and verifies
 no checksums. Requests wait in parallel. `GET /puts` returns how many objects were written.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import re
 import sys
 from http import HTTPStatus
@@ -18,6 +19,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from xml.sax.saxutils import escape, unescape
 
 import uvloop
+
+from keelfs.objects.cloud.receipts import HASHED_BYTES_MAX
 
 DELAY_S: Final = 0.005
 BODY_BYTES_MAX: Final = 128 << 20
@@ -55,7 +58,9 @@ class Bucket:
                 return Answer(HTTPStatus.PRECONDITION_FAILED, b"<Error><Code>PreconditionFailed</Code></Error>")
             self._objects[key] = body
             self._puts += 1
-            return Answer(HTTPStatus.OK, b"", f'ETag: "{self._puts}"\r\n')
+            # As S3, but without the CPU time of an MD5 that no client compares.
+            etag = hashlib.md5(body, usedforsecurity=False).hexdigest() if len(body) <= HASHED_BYTES_MAX else self._puts
+            return Answer(HTTPStatus.OK, b"", f'ETag: "{etag}"\r\n')
         if method == "DELETE":
             self._objects.pop(key, None)
             return Answer(HTTPStatus.NO_CONTENT)

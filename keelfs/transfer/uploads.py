@@ -13,6 +13,7 @@ from xml.sax.saxutils import escape
 from keelfs.base.buffers import Buffer
 from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.listing import document
+from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing
 
@@ -102,7 +103,10 @@ _UPLOADS: Final[Mapping[str, Callable[[ForeignBucket, str, int], Upload]]] = {"s
 
 
 def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) -> None:
-    bucket.connection.ask(Request("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), f"write {bucket.name(key)}")
+    doing = f"write {bucket.name(key)}"
+    answer = bucket.connection.ask(Request("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), doing)
+    with contextlib.suppress(ObjectDenied):  # credentials that may only write are enough for an export
+        require_stored(data, answer.headers.get("etag", ""), lambda: bucket.head(key).size, doing)
 
 
 def delete(bucket: ForeignBucket, key: str) -> None:

@@ -22,10 +22,12 @@ from keelfs.objects.cloud import faults, http
 from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.receipts import HASHED_BYTES_MAX
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import KeysRefused, ObjectDenied, ObjectMissing, ObjectStoreError, ObjectStoreFull, once
+from keelfs.transfer import uploads
 from tests.clouds.fake_store import Call, FakeStore, certificates
 from tests.cluster import Cluster
 from tests.integration.object_servers import CREDENTIALS, SECRET, free_port
@@ -122,10 +124,10 @@ def test_a_proxys_answer_is_not_taken_for_the_stores(store: CloudStore, fake: Fa
 
 
 def test_a_store_without_etags_gets_each_upload_once(store: CloudStore, fake: FakeStore) -> None:
-    fake.fault = lambda call: call.reply(200)
+    fake.fault = lambda call: call.reply(200, b"data" * (call.command == "HEAD"))
     for key in "abc":
         store.put(key, [b"data"])
-    assert [seen[1:3] for seen in fake.seen] == [("a", True), ("a", False), ("b", False), ("c", False)]
+    assert [seen[1:3] for seen in fake.seen if seen[0] == "PUT"] == [("a", True), ("a", False), ("b", False), ("c", False)]
 
 
 def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake: FakeStore) -> None:
@@ -366,8 +368,30 @@ def test_a_bulk_delete_removes_a_folder_and_not_the_object_of_that_name(store: C
     assert [one.key for one in store.list("")] == ["x"]
 
 
+@pytest.mark.parametrize("size", [4, HASHED_BYTES_MAX + 1])
+@pytest.mark.parametrize(("page", "methods"), [(b"", "PUT"), (b"", "PUT GET HEAD"), (b"<p>Sign in</p>", "PUT GET HEAD")])
+def test_a_proxys_etag_does_not_confirm_an_upload(
+    store: CloudStore, fake: FakeStore, size: int, page: bytes, methods: str
+) -> None:
+    url, headers, body = store.signer().url, store.bucket.put_headers(size), [bytes(size)]
+    fake.fault = lambda call: call.command in methods and call.reply(200, page, {"ETag": f'"{"0" * 32}"'})
+    with closing(UrlClient()) as client, closing(ForeignBucket(store.bucket)) as exported:
+        for call in (
+            partial(store.put, "y", body),
+            partial(client.put, url("PUT", "y", headers, time.time()), "y", body, headers, url("GET", "y", {}, time.time())),
+            partial(uploads.put, exported, "y", body, 0),
+        ):
+            assert failure(call).transient
+
+
+def test_only_an_etag_that_is_no_md5_costs_a_further_request(store: CloudStore, fake: FakeStore) -> None:
+    store.put("y", [b"da", b"ta"])
+    fake.fault = lambda call: call.command == "PUT" and call.reply(200, headers={"ETag": f'"{"0" * 32}"'})  # as with KMS
+    store.put("y", [b"data"])
+    assert [seen[:3] for seen in fake.seen] == [("PUT", "y", True), ("PUT", "y", True), ("HEAD", "y", True)]
+
+
 def test_a_login_page_does_not_confirm_an_upload(fake: FakeStore, connect: Connect) -> None:
-    fake.fault = lambda call: call.reply(200, headers={"ETag": '"1"'})
     store = connect(f"s3://bucket?endpoint={fake.endpoint}")
     for key in "ab":
         store.put(key, [b"data"])

@@ -46,8 +46,8 @@ class LocalSlices(MetaSliceService):
         """The slices in objects that INO refers to, and their sizes."""
         return {one.slice: one.size for one in self.extents(3) if not one.inline and one.slice != ZEROS}
 
-    async def new_slice_id(self) -> int:
-        number = await super().new_slice_id()
+    async def new_slice_id(self, *, checkable: bool = False) -> int:
+        number = await super().new_slice_id(checkable=checkable)
         self.open_numbers.add(number)
         return number
 

@@ -47,7 +47,8 @@ class PresignedStore:
                 # The server may know of a second store before the mount does.
                 headers = Bucket.of(self._written[-1 if at == len(urls.put) - 1 else 0]).put_headers(sum(map(len, body)))
                 # The object exists if the answer to an earlier attempt was lost.
-                if not self._client.put(put, key, body, headers) and (found := self._client.get(get, key)) != joined(body):
+                is_new = self._client.put(put, key, body, headers, get)
+                if not is_new and (found := self._client.get(get, key)) != joined(body):
                     raise ObjectExists(key, found)
         except ObjectDenied as error:
             raise self._refused(urls, error) from error

@@ -6,8 +6,8 @@ below the present usage; then nothing can grow until enough is freed. `trash_day
 (trash.py). `compression` and `encryption` have rules of their own (data/encoding.py), and so has `sources` (data/sources.py).
 `slices_from` is not stored: it raises the counter of slice numbers when the volume claims a store (cluster/forks.py).
 
-A `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have objects
-in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
+A `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have
+objects in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).
 """
 
 from __future__ import annotations

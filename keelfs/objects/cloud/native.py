@@ -63,7 +63,7 @@ class Native:
         self._lock = threading.Lock()
         self._login: object = None
         self._clients: dict[str, Any] = {}  # by their further settings
-        self._misses = {"get": 0, "put": 0, "delete": 0}  # requests since the last success
+        self._misses = {"get": 0, "put": 0, "size": 0, "delete": 0}  # requests since the last success
 
     def get(self, key: str, name: str, offset: int, length: int | None, **conditions: str) -> Got | None:
         """See ObjectStore.get. `conditions`: if_match and version. Raises ObjectMissing with `name`."""
@@ -86,19 +86,21 @@ class Native:
 
         return self._attempt("get", call) if _is_kept(key) else None
 
-    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> bool:
-        """`settings`: those of obstore that choose a checksum. A success without an ETag fails: obstore hides the rest of the
-        answer, which may be a proxy's login page."""
+    def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> str | None:
+        """Returns the ETag; obstore fails without one. `settings`: those of obstore that choose a checksum."""
         bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
         attributes = {"Storage-Class": storage_class} if storage_class else None
 
-        def call(client: Any) -> bool:
-            client.put(key, joined(parts), use_multipart=False, attributes=attributes)
-            return True
+        def call(client: Any) -> str:
+            return client.put(key, joined(parts), use_multipart=False, attributes=attributes)["e_tag"] or ""
 
-        return _is_kept(key) and bool(self._attempt("put", call, settings, headers))
+        return self._attempt("put", call, settings, headers) if _is_kept(key) else None
+
+    def size(self, key: str) -> int | None:
+        """Of an object that should exist: a missing one counts as a failure."""
+        return self._attempt("size", lambda client: int(client.head(key)["size"])) if _is_kept(key) else None
 
     def delete(self, keys: Sequence[str]) -> bool:
         """In bulk where the cloud can, and else in parallel."""

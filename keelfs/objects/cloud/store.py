@@ -21,6 +21,7 @@ from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.connection import Connection
 from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
+from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import Keys, ObjectInfo, ObjectMissing, ObjectStoreError, once, probe
 
@@ -57,9 +58,12 @@ class CloudStore:
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
         body, name = list(parts), self.bucket.prefix + key
         checksum = self._connection.retried(self._checksum) if self._connection.was_accepted else None
-        if checksum is None or not self._has_etags or not self._native.put(name, body, checksum):
+        etag = self._native.put(name, body, checksum) if checksum is not None and self._has_etags else None
+        if etag is None:
             request = Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
-            self._has_etags = "etag" in self._connection.ask(request, f"write {key}").headers
+            etag = self._connection.ask(request, f"write {key}").headers.get("etag", "")
+            self._has_etags = bool(etag)
+        require_stored(body, etag, lambda: self._native.size(name) or self.size(key), f"write {key}")
 
     def get(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
         if length is not None and length < 0:

@@ -6,6 +6,7 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
@@ -14,6 +15,7 @@ from keelfs.objects.block import BLOCK_BYTES_MAX, object_bytes_max
 from keelfs.objects.cloud import faults
 from keelfs.objects.cloud.account import md5_header
 from keelfs.objects.cloud.http import BEYOND_END, Answer, Http, date_of, range_header, range_of
+from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.object_store import ObjectStoreError
 
 if TYPE_CHECKING:
@@ -34,11 +36,19 @@ class UrlClient:
         answer = self._send("GET", url, f"read {key}", key, range_header(offset, length), (), BEYOND_END)
         return range_of(answer, offset, length, f"read {key}")
 
-    def put(self, url: str, key: str, body: Sequence[Buffer], headers: Mapping[str, str]) -> bool:
-        """Create the object. False: it exists already. `headers`: from `Bucket.put_headers`."""
-        return (
-            self._send("PUT", url, f"write {key}", key, {**headers, **md5_header(url, body)}, body, _EXISTS).status != _EXISTS
-        )
+    def put(self, url: str, key: str, body: Sequence[Buffer], headers: Mapping[str, str], reading_url: str = "") -> bool:
+        """Create the object. False: it exists already. `headers`: from `Bucket.put_headers`. With `reading_url`, it makes sure
+        that the store has the object."""
+        answer = self._send("PUT", url, f"write {key}", key, {**headers, **md5_header(url, body)}, body, _EXISTS)
+        if answer.status != _EXISTS and reading_url:
+            require_stored(body, answer.headers.get("etag", ""), partial(self._size, reading_url, key), f"write {key}")
+        return answer.status != _EXISTS
+
+    def _size(self, url: str, key: str) -> int:
+        """A URL for GET is not valid for HEAD."""
+        answer = self._send("GET", url, f"look at {key}", key, range_header(0, 1), (), BEYOND_END)
+        total = answer.headers.get("content-range", "").rpartition("/")[2]
+        return int(total) if total.isdecimal() else len(answer.body)
 
     def date_s(self, url: str) -> float | None:
         """The time at the server of this URL, in whole seconds since the epoch. None if it does not answer with one."""
