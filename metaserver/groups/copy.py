@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import errno
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import replace
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -52,6 +51,7 @@ class Copy(Catalog):
         self._survey_now = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
         self._failing_since_s: float | None = None
         self._current_ns = 0
+        self._wants_whole = False  # the next poll asks for the whole catalog
 
     @property
     def current_ns(self) -> int:
@@ -79,9 +79,8 @@ class Copy(Catalog):
         try:
             await self.calls.call(FIRST, "SetPlace", asked, _CALL_S)
         except CallFailed as error:
-            # Restore the place here, so that a survey repeats the release. After EEXIST, the first group no longer has it.
-            if op.how == How.RELEASE and error.errno != errno.EEXIST:
-                await self._writes.call(replace(op, how=How.CLAIM))
+            # Only the first group knows whether it still has the place. If so, its copy comes back, and a survey tries again.
+            self._wants_whole |= op.how == How.RELEASE and error.errno != errno.EEXIST
             if error.reason == "refused":
                 raise FsError(error.errno, str(error)) from error
             raise
@@ -90,6 +89,8 @@ class Copy(Catalog):
         poll = admin_pb2.ReadCatalogRequest(group=self._resources.config.group)
         while True:
             poll.load.CopyFrom(self.load)
+            if self._wants_whole:
+                poll.leadership, self._wants_whole = 0, False
             began_s, began_ns = self._resources.clock(), self._writes.now_ns
             try:
                 reply = await self.calls.call(FIRST, "ReadCatalog", poll, _CALL_S)

@@ -23,6 +23,7 @@ from keelfs.core.ops.repair import digest
 from keelfs.metaserver.config import ServerError
 from keelfs.metaserver.groups import catalog as leaders_catalog
 from keelfs.metaserver.groups import original
+from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -138,6 +139,33 @@ async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: P
         monkeypatch.setattr(copy.calls, "call", twice)
         await copy.settle("abandoned")
         assert not catalog.may_create(server.store, "abandoned")
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_group_has(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrives: bool
+) -> None:
+    async with groups(tmp_path, 2) as cluster:
+        server = cluster.sites[2].server
+        assert server.leader_state is not None
+        copy = server.leader_state.catalog
+        call = copy.calls.call
+
+        async def timing_out(group: int, method: str, request: object, timeout_s: float) -> object:
+            if method != "SetPlace":
+                return await call(group, method, request, timeout_s)
+            if arrives:
+                await call(group, method, request, timeout_s)
+                await cluster.create("later", 2)  # so the poll has brought the release
+            raise CallFailed("no answer")
+
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
+        await until(lambda: catalog.place(server.store, "abandoned"))
+        monkeypatch.setattr(copy.calls, "call", timing_out)
+        await copy.settle("abandoned")
+        for name in ("one", "two"):  # each waits for a poll
+            await cluster.create(name, 2)
+        assert catalog.may_create(server.store, "abandoned") != arrives
 
 
 async def test_the_other_groups_work_while_the_first_is_down(tmp_path: Path) -> None:
