@@ -168,6 +168,8 @@ class Departure:
         await self._log_step(Leave.BEGIN, move)
         move, self.sent, self._changed = self._move, 0, {}
         try:
+            # A restored target could otherwise give the numbers of the arriving volume, or of its ACLs, to new ones.
+            await self._insist(move.group, RaiseNumbers(volumes.counters(self._txn), 0))
             asked_ns = self._source.steady_ns()
             while (answer := await self._insist(move.group, self._step(Receive.BEGIN, move))).result.count:
                 asked_ns = self._source.steady_ns()

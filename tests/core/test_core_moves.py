@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from core_world import SECOND, DictTxn
+from core_world import SECOND, DictTxn, World
 from moving_groups import Cluster, Crash, Group, crash, lose_answer
 
 from keelfs.core import codec, invariants, keys, machine, reads, volumes
@@ -26,6 +26,7 @@ from keelfs.core.repair.steps import steps
 from keelfs.core.tree import trash
 from keelfs.metaserver.groups import departure
 from keelfs.metaserver.groups.departure import Unanswered
+from tests import acl_text
 
 DAY_NS = 86_400 * SECOND
 
@@ -169,6 +170,37 @@ async def test_a_name_that_the_target_has_ends_the_move() -> None:
     await departure.Departure(cluster.source(source), cluster.volume).run()
     assert "another volume of that name" in cluster.move_in(source).why
     assert all(group.has("vol") and not invariants.check(group.txn) for group in cluster.groups.values())
+
+
+@pytest.mark.parametrize("kind", ["volume", "acl"])
+@pytest.mark.parametrize("is_during", [False, True])
+async def test_a_number_that_a_restore_repeats_gives_no_volume_the_keys_of_another(kind: str, is_during: bool) -> None:
+    def set_acl(world: World, user: int) -> None:
+        value = acl_text.encode(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
+        assert not world.do(e.SetXattr(world.root, b"system.posix_acl_access", value, 0, ROOT)).errno
+
+    def repeat() -> None:
+        if kind == "acl":
+            set_acl(cluster.others[0].world, 8)
+        else:
+            assert not restored.serve(e.CreateVolume("new", "{}", 0, 0, 0o755)).errno
+
+    cluster = Cluster(4, steps=0)
+    (restored, owner), cluster.busy = cluster.groups.values(), False
+    set_acl(cluster.load.world, 7)
+    await cluster.move()
+    # As if the image were older than the volume or its ACL. A restore raises the counters of inodes and slices only.
+    restored.txn.delete(keys.move(cluster.volume))
+    restored.txn.delete(keys.NEXT_ACL if kind == "acl" else keys.NEXT_VOLUME)
+    cluster.sent, cluster.check, kept = [], lambda: None, owner.keys_of(cluster.volume)  # type: ignore[method-assign]
+    if is_during:
+        once_at(cluster, Leave.PAUSE, repeat)
+    else:
+        repeat()
+    await cluster.move()
+    assert cluster.owner is (restored if is_during else owner)
+    assert cluster.owner.keys_of(cluster.volume).keys() == kept.keys()
+    assert not [*invariants.check(restored.txn), *invariants.check(owner.txn)]
 
 
 async def test_a_change_without_a_volume_ends_the_move() -> None:
