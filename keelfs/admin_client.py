@@ -17,7 +17,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -236,17 +236,32 @@ class AdminClient:
 
     def volumes(self) -> list[admin_pb2.Volume]:
         """Those of all Raft groups. It fails if one of them does not answer."""
-        reply = self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True)
+        reply = self.own_list()
         if not reply.has_groups:
             return list(reply.volumes)
         own = reply.volumes[0].group if reply.volumes else 0
         others = [client for number, client in self.each_group().items() if number != own]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
-            return joined_volumes([reply.volumes, *pool.map(AdminClient.own_volumes, others)])
+            return self.completed([reply, *pool.map(AdminClient.own_list, others)])
+
+    def completed(self, lists: Collection[admin_pb2.ListVolumesReply]) -> list[admin_pb2.Volume]:
+        """Join the lists of all Raft groups. A volume that moves meanwhile may be in none, so this asks for it by name."""
+        found = joined_volumes(one.volumes for one in lists)
+        for name in {name for one in lists for name in (*one.unlisted, *one.placed)} - {one.name for one in found}:
+            try:
+                found.append(self.volume(name))
+            except ClientError as error:
+                if error.errno not in (errno.ENOENT, errno.EBADMSG):  # only reserved; damaged, and fsck needs the list
+                    raise
+        return joined_volumes([found])
+
+    def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
+        """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
+        return self._call("ListVolumes", admin_pb2.ListVolumesRequest(attaching=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
         """Those of this client's Raft group."""
-        return list(self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True).volumes)
+        return list(self.own_list().volumes)
 
     def volume(self, name: str) -> admin_pb2.Volume:
         return self._call("GetVolume", admin_pb2.GetVolumeRequest(name=name), reads=True)  # type: ignore[no-any-return]
@@ -750,7 +765,8 @@ class AdminClient:
 
 def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
     """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    return sorted({one.id: one for listed in lists for one in listed if not one.outdated}.values(), key=lambda one: one.name)
+    found = {(one.name, one.id): one for listed in lists for one in listed if not one.outdated}  # a restore can repeat a number
+    return [found[key] for key in sorted(found)]
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

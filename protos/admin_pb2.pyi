@@ -57,12 +57,16 @@ Global___CreateVolumeRequest: _TypeAlias = CreateVolumeRequest  # noqa: Y015
 class ListVolumesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    ATTACHING_FIELD_NUMBER: _builtins.int
+    attaching: _builtins.str
     def __init__(
         self,
+        *,
+        attaching: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attaching", b"attaching"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -70,22 +74,36 @@ Global___ListVolumesRequest: _TypeAlias = ListVolumesRequest  # noqa: Y015
 
 @_typing.final
 class ListVolumesReply(_message.Message):
+    """the volumes of one Raft group"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
     HAS_GROUPS_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
+    PLACED_FIELD_NUMBER: _builtins.int
     has_groups: _builtins.bool
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]: ...
+    @_builtins.property
+    def unlisted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the other names that this group has: of volumes that arrive or leave, or are damaged"""
+
+    @_builtins.property
+    def placed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """from the first group: all names with a place in the catalog"""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___Volume] | None = ...,
         has_groups: _builtins.bool = ...,
+        unlisted: _abc.Iterable[_builtins.str] | None = ...,
+        placed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_groups", b"has_groups", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_groups", b"has_groups", "placed", b"placed", "unlisted", b"unlisted", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

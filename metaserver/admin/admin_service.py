@@ -18,8 +18,8 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core import reads
-from keelfs.core.cluster import mirror, moves, succession
+from keelfs.core import keys, reads
+from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
@@ -100,8 +100,14 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
         describer = VolumeDescriber(self._resources, doomed, reply.volumes.add)
-        async for volume in paced(list(reads.volumes(self._txn))):
-            describer.describe(volume)  # into a new element of the reply
+        txn, attaching = self._txn, request.attaching and check_volume_name(request.attaching)
+        found = list(reads.volumes(txn))
+        if reply.has_groups:  # in one step with the list, so that each volume is in one of the three
+            reply.unlisted.extend(catalog.names(txn, keys.VOLUME_NAME) - {volume.name for volume in found})
+            reply.placed.extend(catalog.names(txn, keys.PLACE) if catalog.own_group(txn) == catalog.FIRST else ())
+        async for volume in paced(found):
+            if not attaching or txn.get(keys.junction(volume.id, attaching)) is not None:
+                describer.describe(volume)  # into a new element of the reply
         return reply
 
     @answering

@@ -10,7 +10,7 @@ from keelfs.admin.node import groups
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.core.cluster.moves import Phase
-from keelfs.protos.admin_pb2 import MoveStatus, RaftGroup, Volume
+from keelfs.protos.admin_pb2 import ListVolumesReply, MoveStatus, RaftGroup, Volume
 
 
 def status(phase: Phase, group: int, other_group: int = 0) -> MoveStatus:
@@ -24,6 +24,7 @@ def test_a_repeated_drain_lets_a_leaving_volume_keep_its_target(
     client = Mock()
     client.groups.return_value = [RaftGroup(number=number, answers=True, volumes=number) for number in (1, 2, 3)]
     client.of_group(2).own_volumes.side_effect = [[Volume(name="v")], []]
+    client.of_group(2).own_list.return_value = ListVolumesReply()
     client.move_volume.return_value = status(phase, 2, 3)
     monkeypatch.setattr(relocation, "move", move := Mock())
     groups.drain(client, 2, print)
@@ -36,6 +37,7 @@ def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool
     client = Mock()
     client.of_group.return_value = client
     client.groups.return_value = [RaftGroup(number=1, answers=True), RaftGroup(number=2, draining=was_marked)]
+    client.own_list.return_value = ListVolumesReply()
     client.own_volumes.return_value = [Volume(name="v")]
     getattr(client, failing).side_effect = ClientError("the cause")
     with pytest.raises(ClientError, match=f"(?s){state}.*the cause"):

@@ -145,7 +145,11 @@ def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_p
     except ClientError as error:
         if error.exit_code != ExitCode.UNAVAILABLE or not (groups := find_others(addresses, connect) or []):
             raise
-    return by_name(ask_leaders(groups, connect, AdminClient.own_volumes))
+    lists = ask_leaders(groups, connect, AdminClient.own_list)
+    if lists.missing:
+        return Gathered(joined_volumes(one.volumes for one in lists.value.values()), lists.missing)
+    with connect(groups[0].admin) as client:
+        return Gathered(client.completed(lists.value.values()), {})
 
 
 def by_name(lists: Gathered[dict[int, list[admin_pb2.Volume]]]) -> Gathered[list[admin_pb2.Volume]]:

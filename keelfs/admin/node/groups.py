@@ -244,6 +244,8 @@ def _move_all(client: AdminClient, group: int, tell: Callable[[str], None]) -> N
     from keelfs.metaserver.groups.original import burden  # imports much of the server
 
     source, failures = client.of_group(group), []
+    for name in source.own_list().unlisted:  # the mark does not stop a volume that is paused on its way here
+        relocation.await_arrival(client, name, group, tell)
     for volume in source.own_volumes():
         try:
             takers = [one for one in client.groups(at_leader=True) if one.answers and not one.draining]

@@ -38,6 +38,12 @@ def move(
         raise ClientError(f"volume {name} is in Raft group {status.group}, because the move was aborted: {why}")
 
 
+def await_arrival(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
+    """If the volume is on its way to this group, wait until it has arrived or the move is aborted. Raises ClientError."""
+    if destination(status := client.move_volume(name)) == group:
+        _wait(client, name, status, say)
+
+
 def rests_in(client: AdminClient, name: str, group: int) -> bool:
     """Whether the volume is in this group (0: in any), and does not move. Raises ClientError."""
     status = client.move_volume(name)

@@ -118,7 +118,7 @@ def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
 
 
 def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
-    """`is_lenient`: only warn of an attached volume that cannot be asked. One without a grant is left out."""
+    """`is_lenient`: only warn of an attached volume that does not exist. One without a grant is left out."""
     found, seen = own(client, volume, path), {volume}
     kept = []
     for one in found:  # it grows meanwhile
@@ -132,6 +132,9 @@ def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool =
                 if error.exit_code == ExitCode.DENIED:
                     say(f"warning: volume {one.volume} is left out, because you have no grant for it; ask an administrator")
                     continue
-                say(f"warning: the volumes below volume {one.volume} are left out: {error}")
+                if error.exit_code != ExitCode.NO_VOLUME:
+                    why = f"cannot list the junctions of volume {one.volume}; repeat the command when it answers: {error}"
+                    raise ClientError(why, exit_code=error.exit_code) from error
+                say(f"warning: volume {one.volume} is attached, but does not exist")
             kept.append(one)
     return sorted(kept)

@@ -172,6 +172,11 @@ def places(txn: ReadTxn) -> Iterator[tuple[str, Place]]:
             yield key[1:].decode("latin-1"), decode_place(value)
 
 
+def names(txn: ReadTxn, prefix: bytes) -> set[str]:
+    """The names of volumes in the keys with this prefix: VOLUME_NAME or PLACE."""
+    return {key[1:].decode("latin-1") for key, _ in txn.scan(prefix)}
+
+
 def volume_counts(txn: ReadTxn) -> Counter[int]:
     """By group. Only the first group's state gives its own count."""
     counts = Counter([value[1] for _, value in txn.scan(keys.PLACE) if len(value) > 1])
