@@ -107,6 +107,8 @@ class LiveCluster:
             with explained(directory):
                 store = LmdbStore.open(directory / STATE_NAME, create=False, readahead=True)
             with contextlib.closing(store):
+                if moves.incomplete(store):
+                    self._steps.finish()  # no run can check this copy, so the next one must take another
                 self._volumes = {one.id for one in reads.volumes(store)}
                 yield View(store, index)
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
+from keelfs.admin.fsck.run import FsckOptions
+from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import FsckExitCode
+from keelfs.cli.commands import fsck
+from keelfs.core.cluster import moves
 from tests.cluster import Cluster
 
 
@@ -27,3 +33,16 @@ def test_a_check_resumes_with_its_copy_when_the_store_is_back_but_not_in_another
         assert not any((home / "one").iterdir())
         cluster.keelfs("volume", "set", cluster.url, "--store", f"file://{home}/moved")
         assert "belongs to another" in cluster.keelfs(*command, home / "two", check=False).stderr
+
+
+def test_a_copy_from_during_a_move_is_neither_kept_nor_repaired(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Cluster(home) as cluster:
+        cluster.start()
+        with cluster.admin() as client:
+            with monkeypatch.context() as patch:
+                patch.setattr(moves, "incomplete", lambda txn: [1])
+                with pytest.raises(ClientError, match="is moving"):
+                    fsck._check_group(client, cluster.url, home / "saved", FsckOptions(repair=True))
+            assert not any((home / "saved").iterdir())
+        refused = cluster.keelfs("fsck", cluster.url, "--repair", "--yes", "--resume", home / "saved", check=False)
+        assert refused.returncode == FsckExitCode.USAGE
