@@ -1831,13 +1831,20 @@ Global___Unlink: _TypeAlias = Unlink  # noqa: Y015
 
 @_typing.final
 class RmDir(_message.Message):
+    """-> attr, parent_attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    MARK_VALUE_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    mark: _builtins.bytes
+    mark_value: _builtins.bytes
+    """if set: ENODATA unless the directory has this "user." attribute with this value"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1846,10 +1853,12 @@ class RmDir(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        mark: _builtins.bytes = ...,
+        mark_value: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -141,6 +141,8 @@ class RmDir:
     parent: Ino
     name: bytes
     cred: Cred
+    mark: bytes = b""  # an extended attribute that the directory must have
+    mark_value: bytes = b""
 
 
 @_value

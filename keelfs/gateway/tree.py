@@ -231,14 +231,18 @@ class Tree:
 
     # changing
 
-    async def set_attribute(self, attr: Attr, name: bytes, value: bytes) -> None:
-        await self._files.attributes.setxattr(attr.ino, name, value, 0, self._caller)
+    async def set_attribute(self, attr: Attr, name: bytes, value: bytes, flags: int = 0) -> None:
+        await self._files.attributes.setxattr(attr.ino, name, value, flags, self._caller)
 
     async def make_directory(self, parent: Attr, name: bytes) -> Attr:
         return await self._files.names.mkdir(parent.ino, _valid(name), 0o777, _UMASK, self._caller)
 
     async def remove_directory(self, parent: Attr, name: bytes) -> None:
         await self._files.names.rmdir(parent.ino, _valid(name), self._caller)
+
+    async def remove_marked(self, parent: Attr, name: bytes, attribute: bytes, value: bytes) -> None:
+        """Remove a directory. ENODATA unless its attribute has this value at that moment."""
+        await self._files.names.rmdir_marked(parent.ino, _valid(name), attribute, value, self._caller)
 
     async def move(self, parent: Attr, name: bytes, parent2: Attr, name2: bytes, *, replace: bool) -> None:
         old = await self._look_up(parent2, _valid(name2))

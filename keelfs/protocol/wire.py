@@ -117,6 +117,12 @@ def _check_name(m: _Named) -> None:
         raise FsError(errno.ENAMETOOLONG)
 
 
+def _check_rmdir(m: meta_pb2.RmDir) -> None:
+    _check_name(m)
+    if max(len(m.mark), len(m.mark_value)) > XATTR_NAME_MAX or (m.mark and not m.mark.startswith(b"user.")):
+        raise FsError(errno.EINVAL, f"a mark is a user attribute, with a name and a value of at most {XATTR_NAME_MAX} bytes")
+
+
 def _check_symlink(m: meta_pb2.SymLink) -> None:
     _check_name(m)
     if len(m.target) > SYMLINK_MAX:
@@ -252,7 +258,7 @@ def _unlink(m: meta_pb2.Unlink) -> ops.Op:
 
 
 def _rmdir(m: meta_pb2.RmDir) -> ops.Op:
-    return ops.RmDir(Ino(m.parent), m.name, decode_cred(m.cred))
+    return ops.RmDir(Ino(m.parent), m.name, decode_cred(m.cred), m.mark, m.mark_value)
 
 
 def _rename(m: meta_pb2.Rename) -> ops.Op:
@@ -373,7 +379,7 @@ CHANGES: Final = {  # by the name of the request's field
     "symlink": Change(_symlink, _check_symlink),
     "link": Change(_link, _check_name),
     "unlink": Change(_unlink, _check_name),
-    "rmdir": Change(_rmdir, _check_name),
+    "rmdir": Change(_rmdir, _check_rmdir),
     "rename": Change(_rename, _check_rename),
     "setattr": Change(_setattr),
     "commit_slices": Change(_commit_slices, _check_commit),

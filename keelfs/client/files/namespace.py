@@ -192,6 +192,11 @@ class Namespace:
         request = pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=cred_of(caller)))
         self._dirs.drop(await self._remove(request, parent, name))
 
+    async def rmdir_marked(self, parent: int, name: bytes, mark: bytes, value: bytes, caller: Caller) -> None:
+        """Remove a directory if its extended attribute `mark` has this value; else ENODATA. For clients without leases."""
+        request = pb.Request(rmdir=pb.RmDir(parent=parent, name=name, cred=cred_of(caller), mark=mark, mark_value=value))
+        self._dirs.drop(await self._remove(request, parent, name))
+
     async def _remove(self, request: pb.Request, parent: int, name: bytes) -> int:
         tick = self._attrs.tick
         async with self._cache.late_holds:

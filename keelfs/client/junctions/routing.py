@@ -38,7 +38,9 @@ if TYPE_CHECKING:
 _Show = Callable[[Volume, Any], Any]
 
 #: The part of each call, including those that only programs without a kernel make.
-_PARTS: Final = PART_OF | {"clone": "names", "link_over": "names", "open_own": "io", "by_name": "listings"}
+_PARTS: Final = (
+    PART_OF | dict.fromkeys(("clone", "link_over", "rmdir_marked"), "names") | {"open_own": "io", "by_name": "listings"}
+)
 #: Calls with a second inode, and its place among the arguments after the first.
 _SECOND: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
 _MOVERS_MAX: Final = 4096

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 
+from keelfs.core import keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import RemoveTree, Result, RmDir, Unlink
 from keelfs.core.errors import FsError
@@ -34,6 +35,8 @@ def rmdir(txn: WriteTxn, ctx: Context, op: RmDir) -> Result:
         raise FsError(errno.ENOTDIR, f"inode {inode.ino} is not a directory")
     if not directory.is_empty(txn, inode.ino):
         raise FsError(errno.ENOTEMPTY, f"directory {inode.ino} is not empty")
+    if op.mark and txn.get(keys.xattr(inode.ino, op.mark)) != op.mark_value:
+        raise FsError(errno.ENODATA, f"directory {inode.ino} does not have the mark")
     return _remove(txn, ctx, op, parent, entry, inode)
 
 

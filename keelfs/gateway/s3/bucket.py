@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import os
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -118,7 +119,8 @@ class Bucket:
                 break
             directory, is_new = await self._subdirectory(directory, name)
             if is_new and self.tree.may_change:
-                await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT)
+                with ignoring(errno.EEXIST):  # its own key has been put meanwhile
+                    await self.tree.set_attribute(directory, ATTRIBUTE, IMPLICIT, os.XATTR_CREATE)
         return directory
 
     async def _subdirectory(self, parent: Attr, name: bytes) -> tuple[Attr, bool]:
@@ -161,11 +163,11 @@ class Bucket:
             await self._prune(names[:-1])
 
     async def _prune(self, names: Names) -> None:
-        with ignoring(errno.ENOTEMPTY, errno.EACCES, errno.EPERM, *GONE):
+        with ignoring(errno.ENOTEMPTY, errno.ENODATA, errno.EACCES, errno.EPERM, *GONE):
             while len(names) > len(self.top):
                 directory, parent = await self.tree.find(names), await self.tree.find(names[:-1])
                 if directory is not None and parent is not None:
                     if await self.tree.attribute(directory, ATTRIBUTE) != IMPLICIT or not is_directory(directory):
                         return
-                    await self.tree.remove_directory(parent, names[-1])
+                    await self.tree.remove_marked(parent, names[-1], ATTRIBUTE, IMPLICIT)  # its key may be put meanwhile
                 names = names[:-1]
