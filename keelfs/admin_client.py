@@ -17,7 +17,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -30,6 +30,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
     activity_pb2_grpc,
@@ -242,18 +243,7 @@ class AdminClient:
         own = reply.volumes[0].group if reply.volumes else 0
         others = [client for number, client in self.each_group().items() if number != own]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
-            return self.completed([reply, *pool.map(AdminClient.own_list, others)])
-
-    def completed(self, lists: Collection[admin_pb2.ListVolumesReply]) -> list[admin_pb2.Volume]:
-        """Join the lists of all Raft groups. A volume that moves meanwhile may be in none, so this asks for it by name."""
-        found = joined_volumes(one.volumes for one in lists)
-        for name in {name for one in lists for name in (*one.unlisted, *one.placed)} - {one.name for one in found}:
-            try:
-                found.append(self.volume(name))
-            except ClientError as error:
-                if error.errno not in (errno.ENOENT, errno.EBADMSG):  # only reserved; damaged, and fsck needs the list
-                    raise
-        return joined_volumes([found])
+            return all_volumes([reply, *pool.map(AdminClient.own_list, others)], self.volume)
 
     def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
         """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
@@ -761,12 +751,6 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
-
-
-def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
-    """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    found = {(one.name, one.id): one for listed in lists for one in listed if not one.outdated}  # a restore can repeat a number
-    return [found[key] for key in sorted(found)]
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -176,7 +176,7 @@ async def test_a_name_that_the_target_has_ends_the_move() -> None:
 @pytest.mark.parametrize("is_during", [False, True])
 async def test_a_number_that_a_restore_repeats_gives_no_volume_the_keys_of_another(kind: str, is_during: bool) -> None:
     def set_acl(world: World, user: int) -> None:
-        value = acl_text.encode(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
+        value = acl_text.to_bytes(f"u::rwx,u:{user}:r--,g::r-x,m::rwx,o::r--")
         assert not world.do(e.SetXattr(world.root, b"system.posix_acl_access", value, 0, ROOT)).errno
 
     def repeat() -> None:

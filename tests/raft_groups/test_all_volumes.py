@@ -12,10 +12,11 @@ import pytest
 from keelfs.admin.node import all_groups
 from keelfs.admin.node.groups import drain
 from keelfs.admin.volume import relocation
-from keelfs.admin_client import AdminClient, joined_volumes
+from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
-from keelfs.cli.commands import junction, volume
+from keelfs.cli.commands import junction
 from keelfs.metaserver.groups import departure
+from keelfs.protocol.volume_lists import joined_volumes
 from keelfs.protos.admin_pb2 import Volume
 from tests.raft_groups.in_process import groups
 
@@ -52,7 +53,7 @@ async def test_a_drain_waits_for_a_volume_that_is_paused_on_its_way_to_the_group
         await send_rest(*arguments)
 
     send_rest, paused, go_on, loop = (
-        departure.Departure._send_rest,
+        vars(departure.Departure)["_send_rest"],
         asyncio.Event(),
         asyncio.Event(),
         asyncio.get_running_loop(),
@@ -72,7 +73,7 @@ async def test_destroy_warns_of_a_junction_in_another_group(tmp_path: Path, caps
         for name, group in (("top", 2), ("other", 2), ("data", 1)):
             await cluster.create(name, group)
         await cluster.admin(lambda client: client.set_junction("top", b"j", "data"))
-        await cluster.admin(lambda client: volume._warn_of_junctions(client, "data"))
+        await cluster.admin(lambda client: junction.warn_if_attached(client, "data"))
         assert "volume data is attached in top." in capsys.readouterr().err
 
 

@@ -7,6 +7,7 @@ import shutil
 from collections import Counter
 from pathlib import Path
 
+import grpc
 import pytest
 
 from keelfs.base.errors import ClientError, FsError
@@ -157,7 +158,7 @@ async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_gro
             if arrives:
                 await call(group, method, request, timeout_s)
                 await cluster.create("later", 2)  # so the poll has brought the release
-            raise CallFailed("no answer")
+            raise CallFailed(grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()))
 
         await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
         await until(lambda: catalog.place(server.store, "abandoned"))

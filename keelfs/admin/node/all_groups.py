@@ -10,11 +10,12 @@ from concurrent.futures import ThreadPoolExecutor, as_completed, wait
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from keelfs.admin_client import AdminClient, joined_volumes
+from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.groups.addresses import shifted
+from keelfs.protocol.volume_lists import all_volumes, joined_volumes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -149,7 +150,7 @@ def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_p
     if lists.missing:
         return Gathered(joined_volumes(one.volumes for one in lists.value.values()), lists.missing)
     with connect(groups[0].admin) as client:
-        return Gathered(client.completed(lists.value.values()), {})
+        return Gathered(all_volumes(lists.value.values(), client.volume), {})
 
 
 def by_name(lists: Gathered[dict[int, list[admin_pb2.Volume]]]) -> Gathered[list[admin_pb2.Volume]]:

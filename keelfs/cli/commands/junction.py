@@ -112,6 +112,20 @@ def say_stops(what: str, found: list[Attached]) -> None:
         say(f"{what} stops at {counted(len(found), 'junction', 'junctions')}: {named}{more}; --cross-junctions goes on")
 
 
+def warn_if_attached(client: AdminClient, name: str) -> None:
+    """Name the volumes with a junction to one that is about to be destroyed."""
+    try:
+        above = [one.name for group in client.each_group().values() for one in group.own_list(attaching=name).volumes]
+    except ClientError as error:
+        say(f"warning: volume {name} may be attached in other volumes, which could not be asked: {error}")
+        return
+    if above:
+        say(
+            f"warning: volume {name} is attached in {', '.join(above)}. The junctions stay, and would show a new volume of "
+            "that name; remove them with `keelfs volume detach`"
+        )
+
+
 def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
     skipped = len(b"/" + path.strip(b"/")) + bool(path.strip(b"/"))
     return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]

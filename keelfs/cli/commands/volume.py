@@ -28,6 +28,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
     DataAccessOption,
@@ -348,19 +349,6 @@ def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> str:
     return ""
 
 
-def _warn_of_junctions(client: AdminClient, name: str) -> None:
-    try:
-        above = [one.name for group in client.each_group().values() for one in group.own_list(attaching=name).volumes]
-    except ClientError as error:
-        say(f"warning: volume {name} may be attached in other volumes, which could not be asked: {error}")
-        return
-    if above:
-        say(
-            f"warning: volume {name} is attached in {', '.join(above)}. The junctions stay, and would show a new volume of "
-            "that name; remove them with `keelfs volume detach`"
-        )
-
-
 def destroy_volume(
     url: UrlArgument,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
@@ -375,7 +363,7 @@ def destroy_volume(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     with asked(url, admin_at) as client:
         volume = client.volume(name)
-        _warn_of_junctions(client, name)
+        warn_if_attached(client, name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes

@@ -62,11 +62,8 @@ def is_page(body: Buffer) -> bool:
 def require_store(answer: Answer, method: str, doing: str, *, is_for_object: bool) -> None:
     """Raises Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
     object that exists. A store names its errors, except to HEAD."""
-    if answer.status == 200 and is_for_object:
-        is_read = method == "GET"
-        is_foreign = (
-            "etag" not in answer.headers and is_page(answer.body) if is_read else method != "POST" and bool(answer.body)
-        )
+    if answer.status == 200 and is_for_object and not (method == "GET" and "etag" in answer.headers):
+        is_foreign = is_page(answer.body) if method == "GET" else method != "POST" and bool(answer.body)
     else:
         is_likely = answer.status in (302, 404, 407) or (answer.status == 403 and bool(answer.body))
         is_foreign = is_likely and method != "HEAD" and code_of(answer).isdecimal()
