@@ -15,10 +15,11 @@ from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.listing import document
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.foreign.bucket import ForeignBucket
-from keelfs.objects.object_store import ObjectDenied, ObjectMissing
+from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 
 PART_BYTES: Final = 8 << 20
 PARTS_MAX: Final = 10_000  # of one upload
+_CREATED: Final = 201
 
 
 class Upload(Protocol):
@@ -93,7 +94,10 @@ class _Blocks:
     def finish(self, receipts: Sequence[str]) -> None:
         blocks = "".join(f"<Latest>{one}</Latest>" for one in receipts)
         body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'
-        self._connection.ask(Request("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()]), self._doing)
+        request = Request("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()])
+        if (status := self._connection.ask(request, self._doing).status) != _CREATED:
+            why = f"the answer ({status}) is not that of Azure; check the endpoint, and any proxy before it"
+            raise ObjectStoreError(f"cannot {self._doing}: {why}", transient=True)
 
     def abort(self) -> None:
         pass

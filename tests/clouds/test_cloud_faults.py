@@ -384,6 +384,14 @@ def test_a_proxys_etag_does_not_confirm_an_upload(
             assert failure(call).transient
 
 
+def test_a_proxys_etag_does_not_complete_an_export_in_parts_to_azure(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "a2V5")
+    fake.fault = lambda call: call.reply(200, headers={"ETag": '"1"'})
+    with closing(ForeignBucket(Bucket.of(f"az://box?account=name&endpoint={fake.endpoint}"))) as exported:
+        upload = uploads.begin(exported, "y", 0)
+        assert "proxy" in str(failure(partial(upload.finish, [upload.add(1, [b"data"])])))
+
+
 def test_only_an_etag_that_is_no_md5_costs_a_further_request(store: CloudStore, fake: FakeStore) -> None:
     store.put("y", [b"da", b"ta"])
     fake.fault = lambda call: call.command == "PUT" and call.reply(200, headers={"ETag": f'"{"0" * 32}"'})  # as with KMS
