@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keelfs.core import codec, invariants, keys, machine, reads
+from keelfs.core import codec, invariants, keys, machine, numbers, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
@@ -195,7 +195,8 @@ def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_
     other.take(end)
     assert list(reads.volumes(copy.store)) == list(reads.volumes(other.store))
     [volume] = reads.volumes(copy.store)
-    assert volume.settings_json == '{"far_store":"file:///x","store":"file:///own","store_since":1}'
+    since = numbers.counter(copy.store, keys.NEXT_SLICE)
+    assert volume.settings_json == f'{{"far_store":"file:///x","store":"file:///own","store_since":{since}}}'
     assert whole.keys() <= copy.state().keys()
     assert list(invariants.check(copy.store)) == []
 

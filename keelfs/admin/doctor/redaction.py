@@ -27,7 +27,7 @@ _PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE if ignore_case else 0)
     for pattern, ignore_case in (
         # A client's name may look like the start of a key. So a key ends before the first line that is not base64.
-        (rf"(){_KEY_BEGIN}(?:.*?{_KEY_END}|.*(?:\n[A-Za-z0-9+/= \t\r]*+(?![^\n]))*+(?:\n{_KEY_END})?)", False),
+        (rf"(){_KEY_BEGIN}(?:.*?{_KEY_END}|.*(?:\n[A-Za-z0-9+/= \t\r]*(?![^\n]))*(?:\n{_KEY_END})?)", False),
         (rf"()\A[A-Za-z0-9+/=\s]*+{_KEY_END}", False),  # the tail of a log begins within a key
         # If each line has a prefix, _BASE64 finds all lines of a key but the last, short one.
         (rf"()(?<![A-Za-z0-9+/=])[A-Za-z0-9+/=]++(?=\r?\n.{{0,256}}{_KEY_END})", False),
