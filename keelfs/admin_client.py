@@ -30,6 +30,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
     activity_pb2_grpc,
@@ -226,17 +227,21 @@ class AdminClient:
 
     def volumes(self) -> list[admin_pb2.Volume]:
         """Those of all Raft groups. It fails if one of them does not answer."""
-        reply = self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True)
+        reply = self.own_list()
         if not reply.has_groups:
             return list(reply.volumes)
         own = reply.volumes[0].group if reply.volumes else 0
         others = [client for number, client in self.each_group().items() if number != own]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
-            return joined_volumes([reply.volumes, *pool.map(AdminClient.own_volumes, others)])
+            return all_volumes([reply, *pool.map(AdminClient.own_list, others)], self.volume)
+
+    def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
+        """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
+        return self._call("ListVolumes", admin_pb2.ListVolumesRequest(attaching=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
         """Those of this client's Raft group."""
-        return list(self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True).volumes)
+        return list(self.own_list().volumes)
 
     def volume(self, name: str) -> admin_pb2.Volume:
         return self._call("GetVolume", admin_pb2.GetVolumeRequest(name=name), reads=True)  # type: ignore[no-any-return]
@@ -736,11 +741,6 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
-
-
-def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
-    """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    return sorted({one.id: one for listed in lists for one in listed if not one.outdated}.values(), key=lambda one: one.name)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

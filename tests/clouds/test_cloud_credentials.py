@@ -22,6 +22,7 @@ from keelfs.core.data import sources
 from keelfs.csi.node import credentials as node
 from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
+from keelfs.metaserver.buckets import Block
 from keelfs.objects.cloud import connection
 from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.bucket import Bucket
@@ -168,6 +169,29 @@ def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path:
     # A tenant's Secret must not make the driver send one of its files somewhere.
     with pytest.raises(NoCredentials):
         CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
+
+
+def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore) -> None:
+    def probe(**fields: str) -> None:
+        with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:
+            store.probe()
+
+    bucket, key = Bucket.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
+    with FakeStore().running() as internal:
+        with pytest.raises(NoCredentials, match="token_uri must be"):
+            probe(token_uri=f"{internal.endpoint}/token")
+        assert not internal.tokens
+    probe(universe_domain="tenant.invalid")  # the library would derive the names of servers from it
+    assert fake.tokens == 1
+
+
+async def test_a_mirror_signs_no_upload_of_a_checked_copy_to_its_own_store(fake: FakeStore) -> None:
+    stores = {name: f"s3://{name.replace('_', '-')}?endpoint={fake.endpoint}" for name in ("store", "near_store")}
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps(stores), "cluster")
+    with mock.patch.object(volume, "_require_writable"):
+        ordinary, checked = [(await volume.sign([Block(number, 0, 1)], writing=True))[0] for number in (1025, 1024)]
+    assert [url.split("/")[3] for url in ordinary.put] == ["near-store", "store"]
+    assert [url.split("/")[3] for url in (*checked.put, *checked.get)] == ["store", "store"]
 
 
 def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:

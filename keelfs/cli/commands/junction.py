@@ -112,13 +112,27 @@ def say_stops(what: str, found: list[Attached]) -> None:
         say(f"{what} stops at {counted(len(found), 'junction', 'junctions')}: {named}{more}; --cross-junctions goes on")
 
 
+def warn_if_attached(client: AdminClient, name: str) -> None:
+    """Name the volumes with a junction to one that is about to be destroyed."""
+    try:
+        above = [one.name for group in client.each_group().values() for one in group.own_list(attaching=name).volumes]
+    except ClientError as error:
+        say(f"warning: volume {name} may be attached in other volumes, which could not be asked: {error}")
+        return
+    if above:
+        say(
+            f"warning: volume {name} is attached in {', '.join(above)}. The junctions stay, and would show a new volume of "
+            "that name; remove them with `keelfs volume detach`"
+        )
+
+
 def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
     skipped = len(b"/" + path.strip(b"/")) + bool(path.strip(b"/"))
     return [Attached(os.fsdecode(one.path[skipped:]), one.target) for one in client.junctions(volume, path)]
 
 
 def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
-    """`is_lenient`: only warn of an attached volume that cannot be asked. One without a grant is left out."""
+    """`is_lenient`: only warn of an attached volume that does not exist. One without a grant is left out."""
     found, seen = own(client, volume, path), {volume}
     kept = []
     for one in found:  # it grows meanwhile
@@ -132,6 +146,9 @@ def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool =
                 if error.exit_code == ExitCode.DENIED:
                     say(f"warning: volume {one.volume} is left out, because you have no grant for it; ask an administrator")
                     continue
-                say(f"warning: the volumes below volume {one.volume} are left out: {error}")
+                if error.exit_code != ExitCode.NO_VOLUME:
+                    why = f"cannot list the junctions of volume {one.volume}; repeat the command when it answers: {error}"
+                    raise ClientError(why, exit_code=error.exit_code) from error
+                say(f"warning: volume {one.volume} is attached, but does not exist")
             kept.append(one)
     return sorted(kept)

@@ -28,6 +28,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
     DataAccessOption,
@@ -362,6 +363,7 @@ def destroy_volume(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     with asked(url, admin_at) as client:
         volume = client.volume(name)
+        warn_if_attached(client, name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
