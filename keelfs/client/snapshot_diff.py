@@ -37,8 +37,7 @@ async def diff(at: Snapshots, old: bytes, new: bytes | None) -> list[Change]:
     is not read at one moment. Raises FsError."""
     snapshots = [await at.find(name) for name in (old, new) if name is not None]
     roots = snapshots[0].root, at.ino if new is None else snapshots[1].root
-    # Nothing is noted of the files that a backup's snapshot leaves out.
-    changed = None if any(one.backup for one in snapshots) else await _changed(at, snapshots)
+    changed = await _changed(at, snapshots)
     found = list[Change]()
     waiting = [(b".", await _stat(at, roots[0]), await _stat(at, roots[1]))]
     while waiting:
@@ -59,8 +58,8 @@ def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> 
     return removed if after is None else [*removed, Change(path, "added", stat.S_ISDIR(after.mode))]
 
 
-def _is_same_tree(before: AttrFields | None, after: AttrFields | None, changed: Container[int] | None) -> bool:
-    if before is None or after is None or changed is None:
+def _is_same_tree(before: AttrFields | None, after: AttrFields | None, changed: Container[int]) -> bool:
+    if before is None or after is None:
         return False
     ino = split(before.ino)[1]
     return ino == split(after.ino)[1] and ino not in changed

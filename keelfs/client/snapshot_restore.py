@@ -24,7 +24,7 @@ from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, pars
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
 from keelfs.client.snapshots import Snapshots
 from keelfs.core.inode import xattrs
-from keelfs.core.inode.inode_flags import JUNCTION
+from keelfs.core.inode.inode_flags import JUNCTION, TRASH
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.core.snapshots.schedule import UNDO
 from keelfs.protos import meta_pb2 as pb
@@ -78,7 +78,7 @@ async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
             raise FsError(errno.EEXIST, "the new place exists; name one that does not")
         await tree.clone(ways[0][-1], parent, to[-1])
         return Restored(1, 0, "")
-    walk = _Walk(tree, at, catalog.LEFT_OUT[catalog.Scope.BACKUP if snapshot.backup else catalog.Scope.USER])
+    walk = _Walk(tree, at)
     for names, way in zip(files, ways, strict=True):
         if not live:
             await walk.run(partial(walk.descend, await tree.parent_of(path), (path[-1], *names), way))
@@ -195,11 +195,11 @@ _Step = Callable[[], Awaitable[None]]
 
 
 class _Walk:
-    """One restore in place. Steps wait on a stack, because a tree may be deeper than Python's. `left_out`: the inode flags of
-    what the snapshot never had, and what therefore stays. `path` arguments are for messages."""
+    """One restore in place. Steps wait on a stack, because a tree may be deeper than Python's. `path` arguments are for
+    messages."""
 
-    def __init__(self, tree: _Tree, at: Snapshots, left_out: int) -> None:
-        self._tree, self._at, self._left_out = tree, at, left_out
+    def __init__(self, tree: _Tree, at: Snapshots) -> None:
+        self._tree, self._at = tree, at
         self._change, self._cred = tree.meta.change, tree.cred
         self._steps: list[_Step] = []
         self._links: dict[int, int] = {}  # files of the snapshot with several names -> their clones
@@ -243,7 +243,7 @@ class _Walk:
         for name, attr in reversed(then.items()):
             self._plan(attr, now.pop(name, None), ino, name, path + b"/" + name)
         for name, attr in now.items():  # these run first, and so free quota
-            if not (_is_directory(attr) and inode_flags_of(attr) & self._left_out):
+            if not (_is_directory(attr) and inode_flags_of(attr) & TRASH):  # no snapshot has it, so it stays
                 self._plan(None, attr, ino, name, path + b"/" + name)
 
     def _plan(self, old: Attr | None, live: Attr | None, parent: int, name: bytes, path: bytes) -> None:

@@ -112,9 +112,13 @@ class Snapshots:
         return (await self.find(name)).number
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
-        """The directory's snapshot of this name, or else the newest of a directory that had its path."""
+        """The directory's snapshot of this name, or else the newest of a directory that had its path. EPERM for that of a
+        backup, which the servers only list."""
         for displaced in (b"", self.path) if name else ():
             for one in await self._list(displaced, name):
+                if one.backup:
+                    advice = "an administrator gets its files with `keelfs volume backup restore`"
+                    raise FsError(errno.EPERM, f"{os.fsdecode(name)} is a backup's, and cannot be read or changed; {advice}")
                 if one.path == displaced:
                     return one
         raise FsError(errno.ENOENT, f"the directory has no snapshot {os.fsdecode(name)}; see `keelfs snapshot list`")

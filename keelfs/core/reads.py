@@ -19,7 +19,7 @@ from keelfs.core.data.slices import ChunkRun, chunk_runs, further_owners
 from keelfs.core.entry import ROOT, Cred
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
-from keelfs.core.inode.inode_flags import APPEND, JUNCTION, TRASH, require_free, require_mutable
+from keelfs.core.inode.inode_flags import APPEND, JUNCTION, require_free, require_mutable
 from keelfs.core.inode.permission import EXEC, READ, WRITE, allowed, require
 from keelfs.core.lock import lock_table
 from keelfs.core.lock.locks import Lock
@@ -41,7 +41,7 @@ from keelfs.core.naming import DOTS, MAKE, require_name, require_volume_name
 from keelfs.core.snapshots import namespace
 from keelfs.core.space import quotas
 from keelfs.core.tree import acl_change, directory, inode_paths, trash
-from keelfs.core.tree.directory import find, find_existing
+from keelfs.core.tree.directory import find_existing
 from keelfs.core.txn import ReadTxn
 
 _ACCMODE: Final = (READ, WRITE, READ | WRITE, READ | WRITE)
@@ -156,10 +156,7 @@ def listable(txn: ReadTxn, ino: int, cred: Cred) -> tuple[Inode, bytes]:
     """A directory that `cred` may list, and the name that its listing leaves out, if any."""
     directory = _require_directory(txn, ino)
     require(txn, directory, READ, cred)
-    if not namespace.is_live(ino):  # a backup's snapshot has the trash of its moment
-        entry = find(txn, ino, trash.NAME)
-        return directory, trash.NAME if entry is not None and load_known(txn, entry.ino).flags & TRASH else b""
-    return directory, b"" if directory.parent else trash.hidden_name(txn, directory)
+    return directory, b"" if directory.parent or not namespace.is_live(ino) else trash.hidden_name(txn, directory)
 
 
 def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False, cred: Cred = ROOT) -> Page:

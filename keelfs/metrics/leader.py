@@ -233,7 +233,7 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
         ),
         _of_volume("keelfs_backup_late", "1 if a backup is overdue.", "late", max),
         _of_volume("keelfs_backup_failing", "1 if the last attempt at a backup failed.", "failing", max),
-        _of_volume("keelfs_snapshots", "Snapshots of a volume, including those of backups.", "snapshots", sum),
+        _of_volume("keelfs_snapshots", "Snapshots of a volume, without those of backups.", "snapshots", sum),
         _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),
         _of_volume("keelfs_snapshots_deleting", "Deleted snapshots whose space is still being freed.", "deleting", sum),
         _of_volume(

@@ -44,11 +44,10 @@ async def create(leader_state: LeaderState, volume: Volume, backup: str, by: str
 
 
 async def delete(txn: ReadTxn, leader_state: LeaderState, volume: Volume, backup: str, by: str) -> None:
-    """A snapshot that is mounted stays; a later backup tries again. Raises AdminError."""
+    """Raises AdminError."""
     if (one := backup_state.snapshot_of(txn, volume, backup)) is not None:
         result = await leader_state.writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT), by=by)
-        if result.errno != errno.EBUSY:
-            _require(result, errno.ENOENT, "deleted")
+        _require(result, errno.ENOENT, "deleted")
 
 
 async def ages_s(txn: ReadTxn, volume: Volume, steady_ns: int) -> dict[str, float]:

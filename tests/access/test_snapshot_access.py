@@ -5,12 +5,15 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 import pytest_asyncio
 
+from keelfs.client.attr import Attr
 from keelfs.core import entry as ops
+from keelfs.core.access.grant import Mode
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import NAME, list_of, number_in
@@ -118,6 +121,38 @@ async def test_guessed_numbers_show_a_tenant_nothing(site: Site, admin: Peer) ->
         for what, message in requests_about(there, own, 1).items():
             assert (await send(eve, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
     assert [await delete(eve, number) for number in (above, theirs, taken, task, backup, mine)] == [errno.ENOENT] * 5 + [0]
+
+
+@pytest.mark.parametrize("closes_first", [True, False])
+async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(tmp_path: Path, closes_first: bool) -> None:
+    async with secured(tmp_path) as site:
+        await site.admin.make_volume(trash_days=1)
+        admin, writes = await site.admin.peer(), site.server.leader_state.writes
+        home, own = await sample(admin, b"home"), await sample(admin, b"own")
+        unrelated = await snap(admin, own.top)
+        backup = (await writes.call(ops.CreateSnapshot(admin.root, b"backup", ops.ROOT, scope=Scope.BACKUP))).first
+        changes = [pb.SetAttr(ino=home.top, valid=ops.SetAttrValid.MODE, mode=0o700), pb.Unlink(parent=home.top, name=b"file")]
+        for change in changes if closes_first else reversed(changes):
+            ino_of(await send(admin, change))
+        user, reader = await site.mounted("user", **USER), await site.mounted("reader", mode=Mode.READ_ONLY)
+        assert (await send(user, pb.Open(ino=home.file))).errno == errno.ENOENT
+        assert not (await send(user, pb.ListRemoved())).removed_entries
+        assert (await send(admin, pb.ListRemoved())).removed_entries
+
+        for peer in (user, reader, admin):
+            assert (await peer.lookup(NAME)).errno == errno.ENOENT
+            assert await stat(peer, old(unrelated, home).file) == errno.ENOENT
+            for what, message in requests_about(old(backup, home), own, 1).items():
+                if peer is user or what in ("stat", "list", "open", "read", "read a link"):
+                    assert (await send(peer, message)).errno == (0 if what == "unlock" else errno.ENOENT), what
+        await snap(admin, admin.root)
+        listing = await send(admin, pb.ReadDir(ino=list_of(admin.root)))
+        assert ([one.name for one in listing.entries], Attr(listing.attr).fields.nlink) == ([b"v1"], 3)
+        assert (await admin.lookup(b"backup", list_of(admin.root))).errno == errno.ENOENT
+        clone = pb.Clone(ino=old(backup, home).top, parent=own.top, name=b"x", cred=ROOT)
+        assert (await send(admin, clone)).errno == errno.ENOENT
+        with pytest.raises(Disconnected):
+            await site.admin.peer(subdir=b".snapshots/backup")
 
 
 async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:

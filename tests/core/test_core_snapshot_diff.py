@@ -42,7 +42,7 @@ class Direct:
 
     async def find(self, name: bytes) -> pb.SnapshotInfo:
         one = catalog.known(self.world.txn, self.world.volume, int(name))
-        return pb.SnapshotInfo(number=one.number, root=namespace.root_of(one), backup=one.scope is Scope.BACKUP)
+        return pb.SnapshotInfo(number=one.number, root=namespace.root_of(one))
 
     async def read(self, request: pb.Request) -> pb.Response:
         txn, response = WithSnapshots(self.world.txn), pb.Response()
@@ -65,8 +65,6 @@ class Direct:
 def compared(old: Copy, new: Copy) -> list[tuple[str, str, bool]]:
     found = []
     for path in old.keys() | new.keys():
-        if path.startswith(b"/.trash"):  # a backup's snapshot has it, but neither listings nor diffs show it
-            continue
         name, sides = path[1:].decode() or ".", {"removed": old.get(path), "added": new.get(path)}
         there = {change: one[0] for change, one in sides.items() if one}
         if len(there) == 1 or len({stat.S_IFMT(one.mode) for one in there.values()}) == 2:
@@ -88,7 +86,7 @@ async def require_exact(seed: int, steps: int) -> int:
         if step % 50:
             continue
         known = [catalog.known(world.txn, world.volume, number) for number, copy in run.copies.items() if copy]
-        shown = [one for one in known if one.scope is not Scope.TASK]
+        shown = [one for one in known if one.scope is Scope.USER]
         if len(shown) > 2:  # its notes move while the pages are read
             delete = e.DeleteSnapshot(world.volume, shown.pop(run.random.randrange(1, len(shown))).number, ROOT)
             run.follow(delete, world.do(delete))
@@ -97,8 +95,8 @@ async def require_exact(seed: int, steps: int) -> int:
             found = await Direct(world, 0).diff(one.number, other.number)
             assert sorted(found) == compared(run.copies[one.number], run.copies[other.number]), (seed, step, one, other)
             if world.txn.get(keys.tree(one.directory)) is not None:
-                now = copy_of(world.txn, one.directory, TRASH)
                 live = await Direct(world, one.directory).diff(one.number)
+                now = copy_of(world.txn, one.directory, TRASH)  # a Sweep of the diff may have removed `.trash`
                 assert sorted(live) == compared(run.copies[one.number], now), (seed, step, one)
             count += len(found)
     return count
@@ -109,7 +107,7 @@ async def test_a_diff_equals_a_comparison_of_copies(seed: int, monkeypatch: pyte
     monkeypatch.setattr(snapshot_changes, "WORK", 1 + seed % 2 * 5)
     if seed % 3 == 1:  # histories become vague
         monkeypatch.setattr("keelfs.core.snapshots.history.SPANS_MAX", 1)
-    assert await require_exact(seed, 200 if seed < 2 else 500)
+    assert await require_exact(seed, 250 if seed < 2 else 500)
 
 
 def mkdir(world: World, parent: int, name: bytes, mode: int = 0o755) -> Ino:

@@ -241,7 +241,7 @@ class Run:
         shown = WithSnapshots(self.world.txn)
         for number, copy in self.copies.items():
             one = catalog.known(self.world.txn, self.world.volume, number)
-            if one.scope is Scope.TASK:  # no session may see it
+            if one.scope is not Scope.USER:  # no session may see it
                 assert shown.get(keys.inode(namespace.root_of(one))) is None
                 assert not copy or copy_of(SnapshotView(self.world.txn, one), one.directory) == copy, one
             else:

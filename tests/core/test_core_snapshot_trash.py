@@ -8,7 +8,7 @@ from keelfs.core import entry as e
 from keelfs.core import reads
 from keelfs.core.entry import ROOT
 from keelfs.core.inode.inode_flags import NODUMP
-from keelfs.core.snapshots import catalog, namespace
+from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.metaserver.replica.tree_dump import TreeWalk
 
@@ -19,14 +19,6 @@ def backed_up(world: World) -> catalog.Snapshot:
     world.do(e.MkDir(world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino, b".trash", 0o755, 0, ROOT))
     made = world.serve(e.CreateSnapshot(world.root, b"backup", ROOT, b"/", catalog.Scope.BACKUP))
     return catalog.known(world.txn, world.volume, made.first)
-
-
-def test_its_root_does_not_list_the_trash_so_restores_and_copies_skip_it() -> None:
-    world = World(TRASH_ON)
-    shown, root = namespace.WithSnapshots(world.txn), namespace.root_of(backed_up(world))
-    (entry,) = reads.readdir(shown, root, 0, 9).entries
-    assert [one.name for one in reads.readdir(shown, entry.dentry.ino, 0, 9).entries] == [b".trash"]
-    assert reads.lookup(shown, root, b".trash").is_dir
 
 
 def test_it_can_be_dumped_after_the_trash_was_switched_on() -> None:

@@ -103,7 +103,10 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
         oldest, deleted, *later = [one["name"] for one in backups(store)]
         assert backups(store)[2]["base"] == deleted
         keelfs("volume", "backup", "delete", lost.url, deleted, "--yes")
-        assert sorted(os.listdir(root / ".snapshots")) == sorted(f"backup-{name}" for name in (oldest, *later))
+        listed = keelfs("snapshot", "list", root).stdout
+        assert [f"backup-{name}" in listed for name in (deleted, oldest, *later)] == [False, *[True] * (1 + len(later))]
+        assert not (root / ".snapshots").exists()
+        assert "keelfs volume backup restore" in keelfs("snapshot", "restore", root, f"backup-{oldest}", check=False).stderr
         shutil.rmtree(root / "d0")
         (root / "big").unlink()
         keelfs("compact", lost.url)

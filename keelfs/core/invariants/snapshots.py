@@ -123,8 +123,9 @@ class Recount:
             newest = tuple([max([number for one, number in found if one == scope], default=0) for scope in Scope])
             last = max(newest)
             old = catalog.decode_head(value) if value else Head(newest, 0, catalog.slot_of(last), last >> catalog.SLOT_BITS)
-            tasks = sum([self.records[place[0], number].scope is Scope.TASK for _, number in found])
-            right[keys.snapshot_head(*place)] = catalog.encode_head(old._replace(newest=newest, total=len(found), tasks=tasks))
+            hidden = sum([self.records[place[0], number].scope is not Scope.USER for _, number in found])
+            new = old._replace(newest=newest, total=len(found), hidden=hidden)
+            right[keys.snapshot_head(*place)] = catalog.encode_head(new)
         wrong: dict[bytes, bytes | None] = {}
         for key, value in chain.from_iterable(map(state.pairs, _CATALOG)):
             if (wanted := right.pop(key, None)) != value:

@@ -52,7 +52,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
     if scope is Scope.USER:
         _require_room(txn, inode)
-    if scope is not Scope.TASK and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
+    if scope is Scope.USER and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)

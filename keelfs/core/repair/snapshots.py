@@ -10,7 +10,7 @@ from keelfs.core import codec, keys
 from keelfs.core.invariants import State
 from keelfs.core.invariants.snapshots import Recount
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
-from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots import history
 from keelfs.core.snapshots.catalog import ANYWHERE
 from keelfs.core.snapshots.history import Span
 
@@ -20,7 +20,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     spans = {one for ino in found.broken for one in _containing(state, found, ino)}
     for name in sorted(found.living):
         one = found.records[name]
-        if any(volume == one.volume and _has(span, one) for volume, span in spans):
+        if any(volume == one.volume and span.has(one) for volume, span in spans):
             found.living.remove(name)
             what = f"snapshot {one.name.decode(errors='replace')!r} of {one.path.decode(errors='replace') or one.directory}"
             notes.lost(f"{what} in volume {one.volume} is deleted: it has lost an old version of a file or directory")
@@ -52,7 +52,3 @@ def _containing(state: State, found: Recount, ino: int) -> list[tuple[int, Span]
         if (number := keys.of_version(key)[1]) > (past.newest if past else 0):
             spans.append((history.decode_saved(value).volume, Span(ANYWHERE, 0, 0, number)))
     return spans
-
-
-def _has(span: Span, one: catalog.Snapshot) -> bool:
-    return span.first <= one.number <= span.last and (span.directory, span.scope) in catalog.indexes(one)

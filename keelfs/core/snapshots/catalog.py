@@ -32,11 +32,12 @@ _SPACE: Final = struct.Struct(">BQQ")
 
 
 class Scope(IntEnum):
-    """What a snapshot is for, and so what it leaves out."""
+    """What a snapshot is for, and so what it leaves out. Sessions can read only those of the scope USER: the others are taken
+    without anybody asking, and would show what was closed or removed since."""
 
     USER = 0
     BACKUP = 1
-    TASK = 2  # exists while the service reads it; `.snapshots` does not show it
+    TASK = 2  # exists while the service reads it
 
 
 #: A snapshot leaves out the inodes that have this among their `marks`, and everything below them.
@@ -75,7 +76,7 @@ class Snapshot(NamedTuple):
 
 class Head(NamedTuple):
     """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
-    `tasks`: how many of `total` have the scope TASK.
+    `hidden`: how many of `total` have another scope than USER.
 
     The head of ANYWHERE sums up the volume, with all scopes in `newest[0]`. It outlasts the snapshots, to keep `last_slot`.
     Its `untracked` is the version of the last change that an incremental backup would miss."""
@@ -84,13 +85,13 @@ class Head(NamedTuple):
     total: int = 0
     last_slot: int = 0
     version: int = 0
-    tasks: int = 0
+    hidden: int = 0
     untracked: int = 0
 
     @property
     def shown(self) -> int:
         """How many snapshots users see. Only these count against limits."""
-        return self.total - self.tasks
+        return self.total - self.hidden
 
 
 def marks(inode: Inode) -> int:
@@ -230,14 +231,14 @@ def store(txn: WriteTxn, one: Snapshot) -> None:
 
 
 def add(txn: WriteTxn, one: Snapshot) -> None:
-    is_task = one.scope is Scope.TASK
+    is_hidden = one.scope is not Scope.USER
     store(txn, one)
     txn.put(keys.snapshot_name(one.volume, one.directory, one.name), codec.encode_counter(one.number))
     for directory, scope in indexes(one):
         txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
         before = head(txn, one.volume, directory)
-        last_slot = before.last_slot if is_task else one.slot  # no mount learns a task's slot, so it can be used again at once
-        after = Head(before.newest, before.total + 1, last_slot, one.version, before.tasks + is_task, before.untracked)
+        last_slot = before.last_slot if is_hidden else one.slot  # no mount reads a hidden one, so its slot is reused at once
+        after = Head(before.newest, before.total + 1, last_slot, one.version, before.hidden + is_hidden, before.untracked)
         _store_head(txn, one.volume, directory, scope, after)
 
 
@@ -248,7 +249,7 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
     for directory, scope in indexes(one):
         txn.delete(keys.snapshot_age(one.volume, directory, scope, one.number))
         before = head(txn, one.volume, directory)
-        after = before._replace(total=before.total - 1, version=version, tasks=before.tasks - (one.scope is Scope.TASK))
+        after = before._replace(total=before.total - 1, version=version, hidden=before.hidden - (one.scope is not Scope.USER))
         _store_head(txn, one.volume, directory, scope, after)
 
 

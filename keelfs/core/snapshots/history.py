@@ -39,6 +39,9 @@ class Span(NamedTuple):
     first: int
     last: int
 
+    def has(self, one: catalog.Snapshot) -> bool:
+        return self.first <= one.number <= self.last and (self.directory, self.scope) in catalog.indexes(one)
+
 
 class History(NamedTuple):
     """`spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's next cookie in `newest`. An

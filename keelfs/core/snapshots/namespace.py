@@ -1,4 +1,4 @@
-"""The live state with all snapshots in it, as `DIRECTORY/.snapshots/NAME`: a ReadTxn for queries, guards and clones.
+"""The live state with the snapshots of users in it, as `DIRECTORY/.snapshots/NAME`: a ReadTxn for queries, guards and clones.
 
 An inode of a snapshot has a number of its own, with the snapshot's slot in the upper bits. So clients treat it as any other
 inode, programs tell a file from its old version, and no table has to survive a takeover. Operations cannot reach these numbers,
@@ -69,15 +69,12 @@ def spelled_out(name: bytes) -> tuple[bytes, ...]:
 
 def has_list(txn: ReadTxn, directory: Inode | None) -> bool:
     """Whether a live directory has a `.snapshots`."""
-    if directory is None or not directory.nlink:
-        return False
-    newest = catalog.head(txn, directory.volume, directory.ino).newest
-    return bool(newest[Scope.USER] or newest[Scope.BACKUP])
+    return directory is not None and directory.nlink > 0 and catalog.head(txn, directory.volume, directory.ino).shown > 0
 
 
 def entries_of(txn: ReadTxn, one: Snapshot, directory: Inode | None) -> Arrivals:
     """The entries that come and go with a snapshot, for the caches of mounts. Call it while the catalog lacks the snapshot."""
-    if one.scope is Scope.TASK:
+    if one.scope is not Scope.USER:
         return ()
     listing = _list_inode(txn, one.volume, one.directory)
     return (listing, one.name), *([] if directory is None or has_list(txn, directory) else [(directory, NAME)])
@@ -145,15 +142,18 @@ class WithSnapshots:
 
     def view_of(self, number: int) -> SnapshotView | None:
         """The snapshot that an inode belongs to, if it still exists. A directory must be inside it. Whether a file is inside
-        is left to the guard: a session without one may read all files of its volume anyway."""
+        is left to the guard while the file has not changed: a session without a guard may read all live files anyway."""
         view = self._views.get(number)
         if view is not None and view.exists():
             return view
         slot, ino = split(number)
-        owner = self._live(ino) or history.find(self._txn, ino)
+        past = history.find(self._txn, ino)
+        owner = past or self._live(ino)
         snapshot = catalog.in_slot(self._txn, owner.volume, slot) if owner is not None and slot in SLOTS else None
-        if snapshot is None or snapshot.scope is Scope.TASK:
+        if snapshot is None or snapshot.scope is not Scope.USER:
             return None
+        if past is not None and past.newest >= snapshot.number and not any(span.has(snapshot) for span in past.spans):
+            return None  # the view would read a version that was saved for another snapshot, such as a backup's
         view = SnapshotView(self._txn, snapshot)
         inode = view.inode(ino)
         passed = None if inode is None else self._ancestors(view, inode) if inode.is_dir else [ino]
@@ -220,7 +220,9 @@ class WithSnapshots:
         if key[:1] == keys.TREE:
             return codec.encode_usage(0, 0, 0, 0, 0)
         one = catalog.by_name(self._txn, directory.volume, ino, key[9:]) if key[:1] == keys.DENTRY else None
-        return None if one is None or one.scope is Scope.TASK else codec.encode_dentry(root_of(one), DIRECTORY_TYPE, one.number)
+        if one is None or one.scope is not Scope.USER:
+            return None
+        return codec.encode_dentry(root_of(one), DIRECTORY_TYPE, one.number)
 
     def _listing(self, ino: int) -> list[tuple[bytes, bytes]]:
         directory = self._live(ino)
@@ -228,14 +230,14 @@ class WithSnapshots:
         return [
             (keys.listing(list_of(ino), one.number), codec.encode_listing(root_of(one), DIRECTORY_TYPE, one.name))
             for one in found
-            if one.scope is not Scope.TASK
+            if one.scope is Scope.USER
         ]
 
 
 def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
     """Everybody who may enter the directory may list its snapshots. Each has the permissions of its moment."""
     head = catalog.head(txn, volume, directory)
-    newest = max(head.newest[Scope.USER], head.newest[Scope.BACKUP])
+    newest = head.newest[Scope.USER]
     times = [newest and catalog.known(txn, volume, newest).created_ns] * 4
     fixed = (stat.S_IFDIR | 0o555, 0, 0, 2 + head.shown, DIRECTORY_SIZE, volume, directory, 0, 0)
     return Inode._make((list_of(directory), *fixed, newest + FIRST_COOKIE, *times, head.version, 0, 0, 0, 0, 0, 0))
