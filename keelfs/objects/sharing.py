@@ -9,7 +9,8 @@ While a note exists, slices up to that number below the prefix are not deleted: 
 never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
 garbage (`keelfs gc`).
 
-The backups of a lost volume have no snapshots any more. When a volume adopts the objects, they become the borrower BACKUPS.
+The backups of a lost volume have no snapshots any more. When a volume adopts the objects, they become the borrower BACKUPS,
+together with the backups of earlier adopters.
 
 Errors of the store are passed on: a volume that cannot read the notes must not delete anything.
 """

@@ -4,6 +4,7 @@ over.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -36,6 +37,33 @@ def test_adoption_by_another_spelling_of_the_store_is_refused(home: Path) -> Non
             assert "uses these objects" in refused.stderr
         shutil.copytree(home / "objects", home / "copied")
         keelfs("volume", "load", home / "dump", copy, "--adopt", "--store", f"file://{home}/copied")  # these are nobody else's
+
+
+def test_a_second_adoption_keeps_the_data_of_the_first_adopters_backups(home: Path) -> None:
+    store = f"file://{home}/objects"
+
+    def collected(url: str) -> int:
+        keelfs("gc", url, "--delete", "--older-than", "0s")
+        return len(list((home / "objects").rglob("*_0_100000")))
+
+    with cluster_at(home / "first", store) as first:
+        first.start_mounted()
+        keelfs("volume", "dump", first.url, home / "early")
+        (first.mountpoint / "f").write_bytes(b"x" * 100_000)
+        sync_file_system(first.mountpoint)
+        keelfs("volume", "dump", first.url, home / "late")
+    with cluster_at(home / "second", store) as second:
+        second.server.start()
+        keelfs("volume", "load", home / "late", second.url, "--adopt")
+        (backup,) = json.loads(keelfs("volume", "backup", "run", second.url, "--json").stdout)
+    with cluster_at(home / "third", store) as third:
+        third.server.start()
+        keelfs("volume", "load", home / "early", third.url, "--adopt")
+        assert collected(third.url) == 1
+        assert backup["name"] in keelfs("volume", "backup", "delete", third.url, "--adopted", "--yes").stderr
+        assert collected(third.url) == 1
+        assert "free the data" in keelfs("volume", "backup", "delete", third.url, backup["name"], "--yes").stderr
+        assert collected(third.url) == 0
 
 
 def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(home: Path) -> None:

@@ -113,9 +113,12 @@ def run_on_server(client: AdminClient, names: frozenset[str]) -> Iterator[Done]:
             yield Done(name, None, 0, str(error).removeprefix(f"volume {name} is not backed up: "))
 
 
-def stored(store: ObjectStore, volume: admin_pb2.Volume) -> tuple[list[Backup], list[Backup]]:
-    """The backups of the lost volumes whose objects this one has adopted, and its own. Raises ObjectStoreError."""
-    return [one for prefix in _adopted(volume) for one in backups.find(store, prefix)], backups.find(store, _prefix(volume))
+def stored(store: ObjectStore, volume: admin_pb2.Volume) -> tuple[list[Backup], list[Backup], list[Backup]]:
+    """The backups of the lost volumes whose objects this one has adopted, those of earlier adopters, and its own. Raises
+    ObjectStoreError."""
+    own, adopted = _prefix(volume), _adopted(volume)
+    lost = [one for prefix in adopted for one in backups.find(store, prefix)]
+    return lost, backups.of_other_adopters(store, own, adopted), backups.find(store, own)
 
 
 def delete(client: AdminClient, volume: admin_pb2.Volume, chosen: list[Backup]) -> None:
@@ -126,7 +129,7 @@ def delete(client: AdminClient, volume: admin_pb2.Volume, chosen: list[Backup]) 
             backups.remove(store, each, [one for one in chosen if one.prefix == each])
         if volume.can_snapshot:
             _release(client, volume.name, store, prefix, {one.name for one in chosen})
-        if not any(backups.names(store, each) for each in _adopted(volume)):
+        if not backups.need_adopted(store, prefix, _adopted(volume)):
             for each in _adopted(volume):
                 sharing.withdraw(store, each, sharing.BACKUPS)
 

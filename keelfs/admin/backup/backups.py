@@ -36,7 +36,7 @@ from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header, Records
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from keelfs.objects.object_store import ObjectStore
 
@@ -57,7 +57,7 @@ _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _UNFINISHED: Final = "unfinished"
 _DESCRIPTIONS: Final = (_COMPLETE, _UNFINISHED)
-_NEWER_FIELDS: Final = ("keeps_data", "base", "chain", "interruptions", "position")
+_NEWER_FIELDS: Final = ("keeps_data", "base", "chain", "interruptions", "position", "adopted")
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
 _KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|r?[0-9]+)")
@@ -91,6 +91,7 @@ class Backup:
     chain: tuple[Link, ...] = ()  # empty for a dump
     interruptions: int = 0  # so many links at the start of the chain have no END frame
     position: str = ""  # of an unfinished backup: where it resumes, in hexadecimal
+    adopted: tuple[str, ...] = ()  # the prefixes of the lost volumes whose objects its volume has adopted
 
     @property
     def start(self) -> str:
@@ -119,6 +120,7 @@ def save(
             raise ClientError(f"the server cannot resume backup {previous.name}; {advice}")
         earlier = previous.chain if previous is not None else ()
         made = Backup(link.name, prefix, header.volume, header.index, now_s, 0, 0, 0, 0, 0, number, bool(snapshot))
+        made = replace(made, adopted=tuple([one.prefix for one in header.origins if one.number and not one.borrowed]))
         for kind, message in frames:
             if spool.taken < PART_BYTES and kind != dump_frames.END:
                 continue
@@ -200,6 +202,18 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     return [one for one in _described(store, prefix, _COMPLETE) if not one.position]
 
 
+def of_other_adopters(store: ObjectStore, prefix: str, adopted: Collection[str]) -> list[Backup]:
+    """The backups of the volumes that had adopted some of the same objects as the volume with this prefix, and were lost too.
+    They need those objects. Raises ObjectStoreError."""
+    others = [one for one in find(store) if one.prefix != prefix and one.prefix not in adopted] if adopted else []
+    return [one for one in others if not set(one.adopted).isdisjoint(adopted)]
+
+
+def need_adopted(store: ObjectStore, prefix: str, adopted: Collection[str]) -> bool:
+    """Whether backups of other volumes need objects that the volume with this prefix has adopted. Raises ObjectStoreError."""
+    return any(names(store, one) for one in adopted) or bool(of_other_adopters(store, prefix, adopted))
+
+
 def _described(store: ObjectStore, prefix: str, description: str) -> list[Backup]:
     found = []
     for info in list(store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")):
@@ -237,13 +251,13 @@ def _decoded(raw: bytes) -> Backup | None:
             all(type(count) is int and 0 <= count < 1 << 64 for count in (*counts, *[link.size for link in chain]))
             and all(re.fullmatch(_NAME, link.name) for link in chain)
             and bytes.fromhex(one.position).hex() == one.position
-            and type(one.volume) is str
+            and all(type(text) is str for text in (one.volume, *one.adopted))
             and 0 <= one.created_s < _TIME_MAX_S
             and one.parts <= _PARTS_MAX
         )
     except (ValueError, TypeError, RecursionError):
         return None
-    return replace(one, chain=chain) if is_sane else None
+    return replace(one, chain=chain, adopted=tuple(one.adopted)) if is_sane else None
 
 
 def part_keys(prefix: str, of: Backup | Link) -> list[str]:

@@ -2,7 +2,7 @@
 
 The objects stay where they are. Unless the dump's volume is gone and the new one adopts its objects, a note beside them
 says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
-Adopted objects get a note too if the lost volume has backups, until `keelfs volume backup delete` has deleted those.
+Adopted objects get a note too if the lost volume or an earlier adopter has backups, until those are deleted.
 """
 
 from __future__ import annotations
@@ -85,7 +85,8 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             store_owner.require_unused(client, opened, owned, name, effort)
         begun = _patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt))
         settings = VolumeSettings.parse(begun.settings_json)
-        has_backups = any(backups.names(opened, one.prefix) for one in settings.origins.values() if one.owned)
+        adopted = [one.prefix for one in settings.origins.values() if one.owned]
+        has_backups = backups.need_adopted(opened, settings.objects(name).prefix, adopted)
         for origin in settings.origins.values():
             if not origin.owned:
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)

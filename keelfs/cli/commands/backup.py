@@ -35,7 +35,7 @@ def _opened(url: str) -> Iterator[ObjectStore]:
 
 def describe(one: backups.Backup) -> dict[str, Any]:
     """A backup as JSON (schema in docs/operations/dumps.md)."""
-    return {name: value for name, value in asdict(one).items() if name not in ("chain", "interruptions", "position")}
+    return {name: value for name, value in asdict(one).items() if name not in ("chain", "interruptions", "position", "adopted")}
 
 
 def run(
@@ -181,8 +181,8 @@ def delete(
     with asked(url, admin_at) as client:
         volume = client.volume(volume_of(url).volume)
         with _opened(VolumeSettings.parse(volume.settings_json).store_url) as store:
-            lost, own = backup_rounds.stored(store, volume)
-        chosen = lost if adopted else [one for one in lost + own if one.name == name]
+            lost, others, own = backup_rounds.stored(store, volume)
+        chosen = lost if adopted else [one for one in lost + others + own if one.name == name]
         if name and not chosen:
             raise ClientError(
                 f"volume {volume.name} has no backup {name}; {command('volume', 'backup', 'list', url)} shows them"
@@ -191,5 +191,10 @@ def delete(
             confirm(f"Delete {counted(len(chosen), 'backup', 'backups')} of volume {volume.name}?")
         backup_rounds.delete(client, volume, chosen)
     say(f"deleted {counted(len(chosen), 'backup', 'backups')}")
-    if adopted or chosen == lost:
+    if adopted and others:
+        say(
+            f"the lost volume's data stays, because another volume had adopted it, and its backups need it: "
+            f"{', '.join([one.name for one in others])}. Delete each with: {command('volume', 'backup', 'delete', url)} BACKUP"
+        )
+    elif adopted or chosen == lost + others:
         say(f"free the data that the volume no longer needs with: {command('gc', url)} --delete")

@@ -382,7 +382,7 @@ def destroy_volume(
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
         with store_errors(), closing(open_store(settings.store_url)) as store:
-            if stored(store, volume)[0]:
+            if any(stored(store, volume)[:2]):
                 say(
                     f"the lost volume's backups and data stay in {settings.store_url}; to remove them, restore one with "
                     "--adopt, run `keelfs volume backup delete URL --adopted`, and destroy that volume"
