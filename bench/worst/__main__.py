@@ -22,8 +22,8 @@ from keelfs.core import model
 STEP_MAX_S: Final = 0.050
 
 
-def measure(inputs: Inputs, only: Sequence[str] = ()) -> Iterator[tuple[str, Steps]]:
-    """The names of each row, and its longest steps. Raises BenchError."""
+def measure(inputs: Inputs, only: Sequence[str] = (), *, snapshots: bool = False) -> Iterator[tuple[str, Steps]]:
+    """The names of each row, and its longest steps. `snapshots`: each row follows a new snapshot. Raises BenchError."""
     leader = inputs.leader
     for row in dict.fromkeys(WORST.values()):
         its = [name for name in names() if WORST.get(name) is row]
@@ -31,6 +31,8 @@ def measure(inputs: Inputs, only: Sequence[str] = ()) -> Iterator[tuple[str, Ste
             continue
         parts = row(inputs)
         next(parts)
+        if snapshots:
+            inputs.root.do("create_snapshot", ino=inputs.top, name=inputs.name())
         leader.steps()
         next(parts, None)
         yield ", ".join(f"`{name}`" for name in its), leader.steps()
@@ -42,6 +44,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("only", nargs="*", help="rows, by one of their names; default: all")
     parser.add_argument("--depth", type=int, default=model.DEPTH_MAX, help="of the directory trees")
     parser.add_argument("--links", type=int, default=model.NAMES_MAX, help="of one file; other counts follow it")
+    parser.add_argument("--snapshots", action="store_true", help="take a snapshot before each row")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args(argv)
     lines, longest_s = (
@@ -55,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             leading(Path(home)) as leader,
             closing(Inputs(leader, options.depth, options.links)) as inputs,
         ):
-            for title, (step_s, any_s) in measure(inputs, options.only):
+            for title, (step_s, any_s) in measure(inputs, options.only, snapshots=options.snapshots):
                 mark, longest_s = "**" * (step_s > STEP_MAX_S), max(longest_s, step_s)
                 lines.append(f"| {title} | {step_s * 1e3:.0f} | {mark}{step_s / STEP_MAX_S:.2f}{mark} | {any_s * 1e3:.0f} |")
                 print(lines[-1], flush=True)

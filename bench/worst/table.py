@@ -336,10 +336,12 @@ def _readdir(w: Inputs) -> Iterator[None]:
 
 
 def _snapshots(w: Inputs) -> Iterator[None]:
-    """As many as a directory may have, at the greatest depth."""
-    made = w.root.all(("create_snapshot", {"ino": w.bottom, "name": w.name()}) for _ in range(min(w.links, DIRECTORY_MAX) - 1))
+    """As many as a directory may have, at the greatest depth, and one on each level above. A change must save all of these."""
+    places = [w.bottom] * (min(w.links, DIRECTORY_MAX) - 1) + w.chains[0][:-1]
+    made = w.root.all(("create_snapshot", {"ino": ino, "name": w.name()}) for ino in places)
     yield
     made.append(w.root.do("create_snapshot", name=w.name(), ino=w.bottom, cred=CRED))
+    w.file()
     w.tenant.do("list_snapshots", ino=w.bottom)
     w.tenant.do("list_changed", ino=number_in(slot_of(made[0].first), w.bottom))
     w.tenant.do("readdir", ino=list_of(w.bottom), attrs=True)

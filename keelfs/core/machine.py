@@ -183,8 +183,9 @@ def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
     return _apply(txn, entry, succession.fence(txn))
 
 
-def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result]:
-    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all."""
+def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result | None]:
+    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all. None
+    is no result, but a further place to pause: saving for snapshots may take much longer than the operation."""
     return _steps(txn, entry, succession.fence(txn))
 
 
@@ -198,17 +199,21 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None) -> list[Result]:
     """Like `apply`, for callers that already know whether another cluster has replaced this one. `apply_one` applies an
     ordinary entry, or each record of a mirror's entry; None means without containment."""
-    return list(_steps(txn, entry, fence, apply_one))
+    return _results(_steps(txn, entry, fence, apply_one))
+
+
+def _results(steps: Iterable[Result | None]) -> list[Result]:
+    return [result for result in steps if result is not None]
 
 
 def _steps(
     txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None
-) -> Iterable[Result]:
+) -> Iterable[Result | None]:
     if entry.items and type(entry.items[0].op) is MirrorRecord:
         records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
         if len(records) == len(entry.items):
             _tick(txn, entry)
-            return mirror.follow(txn, records, apply_one or _apply)
+            return mirror.follow(txn, records, apply_one or _steps)
     if entry.volume and moves.is_frozen(txn, entry.volume):
         return _apply_frozen(txn, entry)
     if apply_one is not None:
@@ -219,11 +224,11 @@ def _steps(
 
 
 def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
-    (result,) = mirror.follow(txn, (record,), _apply)
+    (result,) = _results(mirror.follow(txn, (record,), _apply))
     return result
 
 
-def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
+def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result | None]:
     version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
     return _in_order(txn, version, times, entry, None if fence is None else partial(_refusal, fence=fence))
 
@@ -237,7 +242,7 @@ def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
 
 def _in_order(
     txn: WriteTxn, version: int, times: _Times, entry: Entry, refusal: Callable[[Item], Result | None] | None
-) -> Iterator[Result]:
+) -> Iterator[Result | None]:
     """Apply the items, and save after each what snapshots need: queries may run between two."""
     preserver = preserving.Preserver(txn, entry.volume, version) if preserving.is_needed(txn, entry.volume) else None
     txn = preserver or txn
@@ -245,16 +250,17 @@ def _in_order(
     for item in entry.items:
         if preserver is not None and type(item.op) is Repair:  # it would write the accounts of earlier items as its own
             accounting.settle()
-            preserver.save()
+            yield from preserver.save()
         accounting.is_journaled = bool(item.at_ns)
         result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
-        if preserver is not None:
-            # A repair mends the snapshots that share the damaged keys, too.
-            (preserver.discard if type(item.op) is Repair else preserver.save)()
+        if preserver is not None and type(item.op) is Repair:
+            preserver.discard()  # a repair mends the snapshots that share the damaged keys, too
+        elif preserver is not None:
+            yield from preserver.save()
         yield result
     accounting.close()
     if preserver is not None:
-        preserver.save()
+        yield from preserver.save()
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:
@@ -287,7 +293,7 @@ def _apply_apart(
     for item in entry.items:
         try:
             buffer, refusal = RecordingBuffer(txn), partial(_refusal, fence=fence, volume=volume, held=held)
-            (result,) = _in_order(buffer, version, times, entry._replace(items=(item,)), refusal)
+            (result,) = _results(_in_order(buffer, version, times, entry._replace(items=(item,)), refusal))
             buffer.replay()
             results.append(result)
         except DETERMINISTIC as error:

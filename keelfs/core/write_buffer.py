@@ -6,7 +6,9 @@ may refer to an earlier one, buffers its writes until nothing can be refused any
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Final
 
 from keelfs.core.chain import DELETED
@@ -18,12 +20,13 @@ _ABSENT: Final = b"absent"  # compared by identity
 class WriteBuffer:
     """A nested transaction: a WriteTxn whose writes reach the one below with `commit`. To discard them, drop the buffer."""
 
-    __slots__ = ("_changes", "_txn", "delete", "put")
+    __slots__ = ("_changes", "_ordered", "_txn", "delete", "put")
 
     def __init__(self, txn: WriteTxn) -> None:
         self._txn = txn
         changes: dict[bytes, bytes | None] = {}
         self._changes = changes
+        self._ordered: list[bytes] = []  # the keys of `_changes` at the last scan, sorted
         # Not methods, which would take three times as long.
         self.put: Callable[[bytes, bytes], None] = changes.__setitem__
         self.delete: Callable[[bytes], None] = lambda key: changes.__setitem__(key, None)
@@ -33,8 +36,13 @@ class WriteBuffer:
         return self._txn.get(key) if value is _ABSENT else value
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
-        changes = [pair for pair in self._changes.items() if pair[0].startswith(prefix) and pair[0] > after]
-        return merge(sorted(changes), self._txn.scan(prefix, after))
+        changes, ordered = self._changes, self._ordered
+        for key in sorted(islice(reversed(changes), len(changes) - len(ordered))):  # a dict keeps the newest keys last
+            insort(ordered, key)
+        start = end = bisect_left(ordered, max(prefix, after + b"\0"))
+        while end < len(ordered) and ordered[end].startswith(prefix):
+            end += 1
+        return merge([(key, changes[key]) for key in ordered[start:end]], self._txn.scan(prefix, after))
 
     def commit(self) -> None:
         """Write the last value of each changed key to the transaction below. The buffer can be used again."""
@@ -44,6 +52,7 @@ class WriteBuffer:
             else:
                 self._txn.put(key, value)
         self._changes.clear()
+        self._ordered.clear()
 
 
 class RecordingBuffer(WriteBuffer):

@@ -16,7 +16,7 @@ from keelfs.core.write_buffer import RecordingBuffer, write_all
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.store.api import Store
 
-Steps = Callable[[WriteTxn, Entry], Iterable[Result]]
+Steps = Callable[[WriteTxn, Entry], Iterable[Result | None]]
 
 STEP_S: Final = 0.02
 #: Operations that take less are not measured. They are bounded by the size of an entry.
@@ -46,7 +46,7 @@ class Application:
         self.costs: dict[int, float] = {}
         self._store, self._apply, self._target = store, apply, _Target(store)
         self._buffer: RecordingBuffer | None = None
-        self._steps: Iterator[Result] | None = None
+        self._steps: Iterator[Result | None] | None = None
 
     def advance(self, *, may_pause: bool) -> bool:
         """One step. Returns whether the store has the whole entry. Raises what the core raises."""
@@ -57,6 +57,10 @@ class Application:
         if self._steps is None:
             self._steps = iter(self._apply(self._target, self.entry))
         for result in self._steps:
+            if result is None:
+                if may_pause and perf_counter() - self._began_s > STEP_S and self._pauses_saving():
+                    return False
+                continue
             results.append(result)
             took_s = (now_s := perf_counter()) - last_s
             last_s = now_s
@@ -76,13 +80,28 @@ class Application:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):
             return False
+        self._move_to_buffer()
+        return True
+
+    def _pauses_saving(self) -> bool:
+        """Whether to pause while keys are saved for snapshots."""
+        if (spent_s := WATCHDOG.cpu_s() - self._began_cpu_s) <= STEP_S:
+            return False
+        if len(self.results) < len(self.entry.items):
+            self.costs[len(self.results)] = spent_s - sum(self.costs.values())
+        else:  # these are the accounts of all operations
+            self.add_rest()
+        if self._buffer is None:
+            self._move_to_buffer()
+        return True
+
+    def _move_to_buffer(self) -> None:
         self._buffer = RecordingBuffer(self._store)
         write_all(self._buffer, self._store.take_back())
         self._target.switch(self._buffer)
-        return True
 
     def add_rest(self) -> None:
-        """Divide the rest of the last step between all operations, if it was long: accounts, changelog and observers."""
+        """Divide the rest of this step between all operations, if it was long: accounts, snapshots, changelog and observers."""
         count, costs = len(self.entry.items), self.costs
         if count and perf_counter() - self._began_s > ORDINARY_S * count + STEP_S / 4:
             rest_s = (WATCHDOG.cpu_s() - self._began_cpu_s - sum(costs.values())) / count

@@ -25,7 +25,7 @@ from __future__ import annotations
 import errno
 import json
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -172,11 +172,13 @@ def mine(at: Mirror, record: MirrorRecord) -> MirrorRecord:
 
 
 def follow(
-    txn: WriteTxn, ops: Sequence[MirrorRecord], apply: Callable[[WriteTxn, Entry, succession.Handover | None], list[Result]]
-) -> Iterator[Result]:
+    txn: WriteTxn,
+    ops: Sequence[MirrorRecord],
+    apply: Callable[[WriteTxn, Entry, succession.Handover | None], Iterable[Result | None]],
+) -> Iterator[Result | None]:
     """Apply the source's next records; take all results, one for each. count 1: applied, and `mirrored` has its results; 0: it
     was applied before. Errors: EINVAL if the record is not the next one or this is not a mirror; EIO if the mirror is halted;
-    EROFS at the fence.
+    EROFS at the fence. None is a place to pause, as in machine.steps.
 
     `apply` is told which cluster has replaced the source. That and the mirror's key are read once and written once for all
     records: each record is often a single change, and must cost no more than at the source."""
@@ -202,7 +204,12 @@ def follow(
             if at.volumes and op.counters:
                 set_counters(buffer, op.counters)
             buffer.writes.clear()
-            mirrored = apply(buffer, entry, fence)
+            mirrored: list[Result] = []
+            for result in apply(buffer, entry, fence):
+                if result is None:
+                    yield None
+                else:
+                    mirrored.append(result)
             index, digest, now_ns = entry.index, fold(digest, entry.index, buffer.writes), entry.now_ns
             if digest != op.digest:
                 halted = f"the changes of source index {index} differ from those at the source"

@@ -7,11 +7,14 @@ the operation has just freed is taken back.
 An inode is in the snapshots of the directories above it that were created since its last change. Each change of its names is a
 change of the inode, and records the snapshots up to then in its history. So a file that was moved, linked or removed stays in
 exactly the snapshots that it had, and one that is younger than all snapshots costs no walk.
+
+One operation can change thousands of keys: the account of each directory above it, or the chunks of a file. So saving is a
+generator, which yields after each directory and key that took work. The caller may pause there (machine.steps).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import lru_cache
 from itertools import islice
 from typing import Final
@@ -115,8 +118,8 @@ class Preserver:
         self._before.replaced.clear()
         self._histories.clear()
 
-    def save(self) -> None:
-        """Save what snapshots need of the values that were replaced since the last call."""
+    def save(self) -> Iterator[None]:
+        """Save what snapshots need of the values that were replaced since the last call. Take all steps."""
         histories = self._histories
         for number, replaced in self._before.replaced.items():
             ino = int.from_bytes(number)
@@ -126,17 +129,19 @@ class Preserver:
                         histories.pop(ino, None)
                 elif (new := self.get(key)) != old:
                     if ino not in histories:
-                        histories[ino] = self._updated(ino)
+                        histories[ino] = yield from self._updated(ino)
                     if (found := histories[ino]) is not None and _needs_saving(found, key, old, new):
                         self._save_once(key, old, found)
+                        yield
         self._before.replaced.clear()
         while self._charges:
             (volume, snapshot), more = self._charges.popitem()
             catalog.charge(self._txn, volume, snapshot, more)
+            yield
 
     # --- which snapshots contain an inode -----------------------------------------------------------------------------
 
-    def _updated(self, ino: int) -> History | None:
+    def _updated(self, ino: int) -> Generator[None, None, History | None]:
         """The history of an inode that is changing. If it is in further snapshots by now, this saves the inode for them."""
         txn, old = self._txn, history.find(self._txn, ino)
         if (old is not None and old.newest >= self._newest) or (value := self._before.get(keys.inode(ino))) is None:
@@ -147,7 +152,11 @@ class Preserver:
             return old
         inode = _decode_inode(ino, value)
         volume = inode.volume
-        spans = self._of_directory(ino) if inode.is_dir else _inherited(self._of_parents(inode), inode.version, marks(inode))
+        if inode.is_dir:
+            spans = yield from self._of_directory(ino)
+        else:
+            spans = _inherited((yield from self._of_parents(inode)), inode.version, marks(inode))
+        yield
         if not (recent := _clipped(spans, first, self._last)):
             return old
         if not (added := {span: number for span in recent if (number := history.newest_in(txn, volume, span))}):
@@ -160,15 +169,19 @@ class Preserver:
             history.note_change(txn, volume, keys.inode(ino), number)
         return new
 
-    def _of_parents(self, inode: Inode) -> tuple[Span, ...]:
+    def _of_parents(self, inode: Inode) -> Generator[None, None, tuple[Span, ...]]:
         parents = list(islice(ancestors.parents_of(self._before, inode), _PARENTS_MAX + 1))
         if len(parents) == 1:
-            return self._of_directory(parents[0])
+            return (yield from self._of_directory(parents[0]))
         if len(parents) > _PARENTS_MAX:
             return _EVERY
-        return history.joined(self._txn, inode.volume, [span for parent in parents for span in self._of_directory(parent)])
+        spans: tuple[Span, ...] = ()
+        for parent in parents:
+            spans = history.joined(self._txn, inode.volume, spans + (yield from self._of_directory(parent)))
+            yield
+        return spans
 
-    def _of_directory(self, ino: int) -> tuple[Span, ...]:
+    def _of_directory(self, ino: int) -> Generator[None, None, tuple[Span, ...]]:
         """All snapshots that contain a directory."""
         txn, chain = self._txn, list[Inode]()
         while (spans := self._containing.get(ino)) is None and len(self._containing) + len(chain) < _REACH:
@@ -176,6 +189,7 @@ class Preserver:
                 raise CorruptState(f"directory {ino} is referenced but missing")
             chain.append(inode)
             ino = inode.parent
+            yield
         if spans is None:
             spans = _EVERY
         for inode in reversed(chain):
@@ -184,6 +198,7 @@ class Preserver:
             if len(spans) > history.SPANS_MAX:
                 spans = history.joined(txn, inode.volume, spans)
             self._containing[inode.ino] = spans
+            yield
         return spans
 
     # --- saving -------------------------------------------------------------------------------------------------------

@@ -1,0 +1,112 @@
+"""Saving for snapshots takes many small steps, however many keys one operation changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from keelfs.core import entry as e
+from keelfs.core import keys, machine
+from keelfs.core.cluster import formats
+from keelfs.core.entry import ROOT, Entry, Item
+from keelfs.core.model import CHUNK_BYTES
+from keelfs.core.snapshots.history import SPANS_MAX
+from keelfs.core.write_buffer import WriteBuffer
+from keelfs.metaserver.replica import stepwise
+from keelfs.metaserver.store.memory_store import MemoryStore
+
+SIZE = 120  # levels, and chunks
+
+
+class Counting(MemoryStore):
+    """Counts the searches, and the writes of saved versions. An operation itself makes few of either."""
+
+    work = 0
+
+    def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        self.work += 1
+        return super().scan(prefix, after)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        self.work += key[:1] == keys.VERSION
+        super().put(key, value)
+
+
+class Deep:
+    """A file with many chunks below many directories, of which the first `snapshots` have a snapshot."""
+
+    def __init__(self, snapshots: int) -> None:
+        self.store, self.volume = Counting(), 0
+        made = self.do(e.CreateVolume("vol", "{}", 0, 0, 0o755), e.RaiseFormat(formats.NEWEST))
+        assert made.inode is not None
+        self.volume, chain = made.first, [made.inode.ino]
+        for _ in range(SIZE):
+            chain.append(self.ino_of(e.MkDir(chain[-1], b"d", 0o755, 0, ROOT)))
+        self.top, self.bottom = chain[0], chain[-1]
+        self.file = self.ino_of(e.Create(self.bottom, b"f", 0o644, 0, True, ROOT))
+        self.do(*[e.Fallocate(self.file, 0, at * CHUNK_BYTES, 1) for at in range(SIZE)])
+        self.do(*[e.CreateSnapshot(ino, b"s", ROOT) for ino in chain[:snapshots]])
+
+    def entry(self, *operations: e.Op) -> Entry:
+        return Entry(self.store.index_applied + 1, 0, tuple([Item(0, 0, 0, op) for op in operations]), self.volume)
+
+    def do(self, *operations: e.Op) -> e.Result:
+        results = machine.apply(self.store, entry := self.entry(*operations))
+        self.store.mark_applied(entry.index)
+        assert not any(result.errno for result in results), results
+        return results[0]
+
+    def ino_of(self, op: e.Op) -> e.Ino:
+        inode = self.do(op).inode
+        assert inode is not None
+        return inode.ino
+
+    def changes(self) -> list[e.Op]:
+        return [
+            e.MkDir(self.bottom, b"new", 0o755, 0, ROOT),
+            e.Rename(self.bottom, b"f", self.top, b"f", 0, ROOT),
+            e.Fallocate(self.file, 3, 0, SIZE // 5 * CHUNK_BYTES),  # punches a hole
+        ]
+
+
+@pytest.mark.parametrize("snapshots", [1, SIZE])
+def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
+    deep = Deep(snapshots)
+    for op in deep.changes():
+        deep.store.work, counts = 0, []
+        for step in machine.steps(deep.store, deep.entry(op)):
+            assert step is None or not step.errno
+            counts.append(deep.store.work)
+            deep.store.work = 0
+        assert sum(counts) > SIZE, op
+        assert max(*counts, deep.store.work) <= (8 if snapshots == 1 else 3 * SPANS_MAX), op
+        deep.store.take_back()
+
+
+def test_a_node_pauses_while_it_saves_and_shows_nothing_of_the_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stepwise, "STEP_S", -1)
+    whole, paused = Deep(1), Deep(1)
+    whole.do(whole.changes()[0])
+    work, steps = stepwise.Application(paused.store, machine.steps, paused.entry(paused.changes()[0])), 1
+    while not work.advance(may_pause=True):
+        assert not paused.store.writes
+        steps += 1
+    paused.store.mark_applied(work.entry.index)
+    assert steps > SIZE
+    assert paused.store.digest == whole.store.digest
+
+
+def test_a_scan_of_a_paused_entry_does_not_visit_all_of_its_writes() -> None:
+    visited = []
+
+    class Key(bytes):
+        def startswith(self, prefix: bytes) -> bool:  # type: ignore[override]
+            visited.append(self)
+            return super().startswith(prefix)
+
+    buffer = WriteBuffer(MemoryStore())
+    for number in reversed(range(SIZE)):
+        buffer.put(Key(key := keys.inode(number)), b"x")
+        assert list(buffer.scan(key)) == [(key, b"x")]
+    assert len(visited) <= 2 * SIZE
