@@ -12,11 +12,13 @@ import pytest
 import pytest_asyncio
 
 from keelfs.client.attr import Attr
+from keelfs.core import codec, keys, reads
 from keelfs.core import entry as ops
 from keelfs.core.access.grant import Mode
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.core.snapshots.namespace import NAME, list_of, number_in
+from keelfs.core.tree import clone_walk
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import Failure, line
@@ -153,6 +155,18 @@ async def test_neither_a_backup_nor_the_trash_shows_what_was_closed_and_removed(
         assert (await send(admin, clone)).errno == errno.ENOENT
         with pytest.raises(Disconnected):
             await site.admin.peer(subdir=b".snapshots/backup")
+
+
+async def test_a_tenant_cannot_reach_an_unfinished_clone(site: Site, admin: Peer) -> None:
+    source, own = await sample(admin, b"cloned"), await sample(admin, b"target")
+    store, volume = site.server.store, admin.attached.volume_id
+    pieces = tuple(clone_walk.pieces(store, reads.getattr(store, source.top), ops.ROOT))
+    await site.apply(ops.GrowClone(admin.attached.session, 1 << 40, volume, len(source), 0, pieces))
+    first = codec.decode_clone(store.get(keys.clone(admin.attached.session, 1 << 40)) or b"").first
+    copy = Sample(first, *[reads.lookup(store, first, name).ino for name in (b"file", b"link", b"dir")])
+    for peer in (await site.mounted("below", path=b"target"), await site.mounted("anywhere", **USER)):
+        for what, message in requests_about(copy, own, 1).items():
+            assert (await send(peer, message)).errno == errno.ENOENT, what
 
 
 async def test_only_a_grant_with_the_right_and_the_owner_change_snapshots(site: Site, admin: Peer) -> None:
