@@ -139,9 +139,10 @@ class GrowthLimits:
         if exceeds or not (is_reserved and table.count(session)):  # otherwise its headroom is kept
             scope = (*table.headroom.scope(subtree.volume, (subtree.top,)), *window.owners)
             others = table.headroom.displaced(scope, pending, pending_changes) - {session}
-            if others and exceeds:
+            # The core does not count snapshots against a journal, so only the window bounds what it adds beside them.
+            if exceeds and (others or table.headroom.is_taken_by_snapshots(scope, pending, pending_changes)):
                 number = errno.EAGAIN if window.owners and window.pending else errno.ENOSPC
-                raise FsError(number, "the journal exceeds its window, and other mounts need the remaining headroom")
+                raise FsError(number, "the journal exceeds its window, and other mounts or snapshots need the headroom")
             table.wait([(other, EVERYTHING) for other in others])
         window.pending[seq], window.pending_bytes, window.pending_changes = (cost, changes), pending, pending_changes
 

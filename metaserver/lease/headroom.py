@@ -8,7 +8,7 @@ Invariant L3:
 The leader checks this before it grants a lease, before it accepts another change, and before it answers a leaseholder. If the
 headroom is too small, the leaseholders return their leases. So close to a limit the service decides every change, and quotas
 stay exact. Soft limits count like hard ones. What snapshots keep can grow by any amount at once. It ends leases here, but
-refuses no change from a journal (core/space/budgets.py).
+refuses no change from a journal within its window (core/space/budgets.py, growth.py).
 
 A lease tells which directories a mount charges, but not which users and groups. So the mount reserves each owner before it
 first charges it, and is a leaseholder of that account until its last lease ends. It is also one of `any_owner`, which stands in
@@ -119,6 +119,11 @@ class Headroom:
         """The sessions that must return their leases to free headroom for a change of this cost."""
         tight = [account for account in scope if account in self._leaseholders and not self._fits(account, cost_bytes, changes)]
         return {session for account in tight for session in self._leaseholders[account]}
+
+    def is_taken_by_snapshots(self, scope: Iterable[bytes], cost_bytes: int, changes: int) -> bool:
+        """Whether a directory that pays for snapshots lacks the headroom for a change of this cost."""
+        paying = [one for one in scope if budgets.of_account(self._txn, one).saved != budgets.NOTHING]
+        return not all(self._fits(account, cost_bytes, changes) for account in paying)
 
     def displaced_by(self, leaseholder: int) -> set[int]:
         """The sessions that must return their leases now that changes of this leaseholder are applied."""

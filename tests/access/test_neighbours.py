@@ -86,6 +86,26 @@ async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: i
     await street.assert_bob_can_write()
 
 
+async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
+    own = street.own
+    await street.limit(own.top, 1000 * MIB)
+    first = (await street.hostile.ask(pb.LeaseIds(kind=ops.LEASE_SLICES, count=40))).first
+
+    def write(number: int, size: int) -> pb.CommitSlices:
+        row = [pb.NewSlice(chunk=at, slice=first + 10 * number + at, size=size, len=size) for at in range(10)]
+        return pb.CommitSlices(ino=own.file, slices=row)
+
+    ino_of(await street.hostile.ask(write(0, 64 * MIB)))
+    await lease(street.hostile)
+    for number in (1, 2, 3):  # ten bytes make each snapshot keep 640 MiB
+        await street.site.apply(ops.CreateSnapshot(own.top, b"%d" % number, ops.ROOT))
+        ino_of(await journal(street.hostile, write(number, 1)))
+    added = 0
+    while not (await journal(street.hostile, pb.Fallocate(ino=own.file, offset=(1 << 30) + added, length=20 * MIB))).errno:
+        added += 20 * MIB
+    assert 0 < added <= WINDOW_BYTES
+
+
 @pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])
 async def test_a_journal_cannot_take_the_room_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
     eve, own = street.hostile, street.own
