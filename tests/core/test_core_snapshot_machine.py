@@ -402,7 +402,9 @@ def test_each_snapshot_equals_a_copy_of_its_moment_whatever_the_operation() -> N
     assert machine.OPS.keys() - done.keys() == OF_CLUSTER, "these never succeeded; add new operations to Run.change or to Jobs"
 
 
-@pytest.mark.parametrize("limit", ["history.SPANS_MAX", "preserving._REACH", "preserving._PARENTS_MAX"])
+@pytest.mark.parametrize(
+    "limit", ["history.SPANS_MAX", "preserving._REACH", "preserving._PARENTS_MAX", "preserving._NOTES_MAX"]
+)
 def test_an_inode_in_too_many_places_is_kept_for_all_snapshots(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"keelfs.core.snapshots.{limit}", 1)
     run(5, 200, is_exact=False)

@@ -66,7 +66,7 @@ class Deep:
         return [
             e.MkDir(self.bottom, b"new", 0o755, 0, ROOT),
             e.Rename(self.bottom, b"f", self.top, b"f", 0, ROOT),
-            e.Fallocate(self.file, 3, 0, SIZE // 5 * CHUNK_BYTES),  # punches a hole
+            e.Fallocate(self.file, 3, 0, SIZE * CHUNK_BYTES),  # punches a hole
         ]
 
 
@@ -82,6 +82,16 @@ def test_no_step_saves_more_than_a_few_keys(snapshots: int) -> None:
         assert sum(counts) > SIZE, op
         assert max(*counts, deep.store.work) <= (8 if snapshots == 1 else 3 * SPANS_MAX), op
         deep.store.take_back()
+
+
+def test_many_snapshots_do_not_multiply_the_writes_of_a_deep_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They reach the store in one step."""
+    monkeypatch.setattr("keelfs.core.snapshots.preserving._NOTES_MAX", SIZE)
+    counts = []
+    for deep in (Deep(1), Deep(SPANS_MAX)):
+        machine.apply(deep.store, deep.entry(deep.changes()[0]))
+        counts.append(len(deep.store.writes))
+    assert counts[1] < 2 * counts[0]
 
 
 def test_a_node_pauses_while_it_saves_and_shows_nothing_of_the_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,6 +34,8 @@ from keelfs.core.write_buffer import merge
 #: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the history becomes vague.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
+#: So do those of directories, once it has noted this many changes for further snapshots: all its writes end in one step.
+_NOTES_MAX: Final = 4096
 _SLOWDOWN: Final = 5
 #: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
 _WATCHED: Final = history.KINDS + keys.INLINE + keys.DIGESTS + keys.ACL + keys.HISTORY
@@ -91,6 +93,7 @@ class Preserver:
         # No snapshot that needs anything saved has a higher number.
         self._newest = catalog.head(txn, volume, ANYWHERE).newest[0] if volume else self._last
         self._charges: dict[tuple[int, int], Usage] = {}
+        self._notes = 0
 
     def get(self, key: bytes, /) -> bytes | None:
         return self._txn.get(key)
@@ -153,7 +156,7 @@ class Preserver:
         inode = _decode_inode(ino, value)
         volume = inode.volume
         if inode.is_dir:
-            spans = yield from self._of_directory(ino)
+            spans = _EVERY if self._notes > _NOTES_MAX else (yield from self._of_directory(ino))
         else:
             spans = _inherited((yield from self._of_parents(inode)), inode.version, marks(inode))
         yield
@@ -167,6 +170,7 @@ class Preserver:
         self._save(keys.inode(ino), codec.encode_inode(self._with_own_acls(inode)), new)
         for number in sorted({*added.values()} - {new.newest}):  # so that a diff finds the inode among its own snapshots
             history.note_change(txn, volume, keys.inode(ino), number)
+            self._notes += inode.is_dir
         return new
 
     def _of_parents(self, inode: Inode) -> Generator[None, None, tuple[Span, ...]]:
