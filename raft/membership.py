@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from keelfs.base.names import NAME
+from keelfs.protos import decoding
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.errors import Refused
 
@@ -128,7 +129,7 @@ def encode(membership: Membership) -> bytes:
 def decode(data: bytes, index: int) -> Membership:
     """Raises ValueError for anything that `encode` would not have written."""
     try:
-        message = pb.Membership.FromString(data)
+        message = decoding.decode(pb.Membership, data)
     except Exception as error:
         raise ValueError(f"not a membership: {error}") from error
     members = tuple(Member(m.name, m.incarnation, m.peer, m.client, m.admin, m.voter) for m in message.members)

@@ -26,7 +26,7 @@ from keelfs.csi.metrics import PLUGIN, Calls
 from keelfs.csi.names import DRIVER
 from keelfs.metrics.endpoint import serving_in_client
 from keelfs.protos import csi_pb2 as csi
-from keelfs.protos import csi_pb2_grpc
+from keelfs.protos import csi_pb2_grpc, decoding
 
 T = TypeVar("T")
 
@@ -164,7 +164,8 @@ class _Statuses(grpc.aio.ServerInterceptor):
                 self._calls.add(call, code.name, time.monotonic() - began_s)
             return await context.abort(code, why[:_DETAILS_MAX])
 
-        return grpc.unary_unary_rpc_method_handler(answer, handler.request_deserializer, handler.response_serializer)
+        deserializer = decoding.deserializer(handler.request_deserializer)
+        return grpc.unary_unary_rpc_method_handler(answer, deserializer, handler.response_serializer)
 
 
 @contextlib.asynccontextmanager
@@ -174,7 +175,7 @@ async def serving(
     """Serve the identity service, and the services that `add` adds, on a Unix socket. A socket that a predecessor left is
     replaced. `metrics`: an address for metrics and probes, which opens after the socket. Raises ClientError."""
     calls = Calls()
-    server = grpc.aio.server(interceptors=[_Statuses(calls)])
+    server = grpc.aio.server(interceptors=[_Statuses(calls)], options=[decoding.NO_COMPRESSION])
     csi_pb2_grpc.add_IdentityServicer_to_server(Identity(topology=topology), server)
     add(server)
     try:

@@ -1,6 +1,6 @@
 """The only translator between protobuf and the core's values.
 
-`decode_frame` and `decode_requests` parse what a client sends, `accept` turns a change into an operation, and `encode_*` turn
+`decode_frame` and `decode_request` parse what a client sends, `accept` turns a change into an operation, and `encode_*` turn
 results into responses. Decoding is pure and total: the same bytes give the same operation when they arrive and when they are
 replayed. `accept` also refuses what must not enter the log. What is in the log has passed once and is not checked again
 (`decode_change`), so that a limit may be lowered without making an old log unreadable.
@@ -10,6 +10,7 @@ CHANGES has one row for each kind of change.
 
 from __future__ import annotations
 
+import copy
 import errno
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
@@ -25,18 +26,15 @@ from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
 from keelfs.core.ops import create_files, repack
-from keelfs.protos import meta_pb2, wide_times
+from keelfs.protos import decoding, meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Sequence
 
     from keelfs.core.model import Inode
     from keelfs.core.reads import Slices
-
-#: A request and its encoded form, for the log.
-Received = tuple[meta_pb2.Request, bytes]
 
 FRAME_BYTES_MAX: Final = 8 << 20
 REQUESTS_MAX: Final = 4096
@@ -60,6 +58,8 @@ DIGEST_BYTES: Final = 32
 VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
 
+_KINDS: Final = {one.number: one.name for one in meta_pb2.Request.DESCRIPTOR.fields if one.containing_oneof}
+_OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
 _KEPT_CREDS_MAX: Final = 4096
@@ -78,9 +78,9 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
     if len(raw) > FRAME_BYTES_MAX:
         raise FrameError(f"a frame of {len(raw)} bytes; the limit is {FRAME_BYTES_MAX}")
     try:
-        frame = meta_pb2.ClientFrame.FromString(raw)
+        frame = decoding.decode(meta_pb2.ClientFrame, raw)
     except DecodeError as error:
-        raise FrameError(f"not a ClientFrame ({len(raw)} bytes)") from error
+        raise _undecodable(f"not a ClientFrame ({len(raw)} bytes)", error) from error
     if len(frame.requests) > REQUESTS_MAX:
         raise FrameError(f"{len(frame.requests)} requests in one frame; the limit is {REQUESTS_MAX}")
     if len(raw) > RELEASED_MAX:  # most frames are too short for that
@@ -93,15 +93,35 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
         raise FrameError(f"{len(frame.attach.open_inodes)} open inodes in one attach; the limit is {OPEN_INODES_MAX}")
     if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
         raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {RANDOM_BYTES}")
-    return frame
+    frame.DiscardUnknownFields()
+    return copy.copy(frame)  # an attach waits, and the original keeps the memory of all that it has dropped
 
 
-def decode_requests(frame: meta_pb2.ClientFrame) -> list[Received]:
-    """The requests of a frame, in order. Raises FrameError."""
+def decode_request(raw: bytes) -> meta_pb2.Request:
+    """One request of a frame. It may take megabytes, so keep `raw` instead while it waits. Raises FrameError."""
     try:
-        return [(meta_pb2.Request.FromString(raw), raw) for raw in frame.requests]
+        return decoding.decode(meta_pb2.Request, raw)
     except DecodeError as error:
-        raise FrameError("a frame holds an invalid request") from error
+        raise _undecodable("a frame holds an invalid request", error) from error
+
+
+def identify(raw: bytes) -> tuple[int, str]:
+    """The id and the kind of a request that is encoded in the usual way, without the cost of decoding it. For statistics."""
+    fields = dict(decoding.outline(raw, _OUTLINE_FIELDS))
+    return fields.get(meta_pb2.Request.ID_FIELD_NUMBER, 0), next((_KINDS[one] for one in fields if one in _KINDS), "")
+
+
+def decodable_together(requests: Sequence[bytes]) -> int:
+    """How many of the first requests together cost no more to decode than a single one may."""
+    size = 0
+    for at, raw in enumerate(requests):
+        if (size := size + len(raw)) > decoding.SHORT_BYTES:
+            return max(at, 1)
+    return len(requests)
+
+
+def _undecodable(what: str, error: DecodeError) -> FrameError:
+    return FrameError(str(error) if isinstance(error, decoding.TooManyFields) else what)
 
 
 # --- checks of what a client sends ----------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from keelfs.metaserver.activity.tally import Tally
+from keelfs.protos import decoding
 from keelfs.protos.latency import BUCKETS, CACHES, MOUNT_OPERATIONS, STORE_OPERATIONS, Durations
 from keelfs.protos.report_pb2 import Latency, MountReport
 
@@ -123,7 +124,7 @@ def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
 def gist(raw: bytes) -> int:
     """A hash of a report without the fields that change in an idle mount too."""
     with contextlib.suppress(DecodeError):
-        report = MountReport.FromString(raw)
+        report = decoding.decode(MountReport, raw)
         report.uptime_ms = report.cpu_s = report.rss_bytes = 0
         raw = report.SerializeToString(deterministic=True)
     return hash(raw)
@@ -161,12 +162,12 @@ class MountReports:
         if len(raw) > REPORT_BYTES_MAX:
             return None
         try:
-            report = MountReport.FromString(raw)
+            report = decoding.decode(MountReport, raw)
         except DecodeError:
             return None
         before = self._newest or self._first_mark(report, raw, now_s)
         span_s = now_s - before.at_s
-        grown = difference(report, MountReport.FromString(before.raw), span_s)
+        grown = difference(report, decoding.decode(MountReport, before.raw), span_s)
         newest = self._newest = _KeptReport(now_s, raw, _plus(before.sums, grown, span_s))
         marks = self._marks = self._marks or [before]
         while len(marks) > 1 and marks[1].at_s <= now_s - WINDOW_S:
@@ -189,7 +190,7 @@ class MountReports:
             return _KeptReport(self._began_s, MountReport(cpu_s=report.cpu_s).SerializeToString(), _NO_SUMS)
         if skipped is not None:
             with contextlib.suppress(DecodeError):
-                MountReport.FromString(skipped.raw)
+                decoding.decode(MountReport, skipped.raw)
                 return skipped
         return _KeptReport(now_s, raw, _NO_SUMS)
 
@@ -201,7 +202,7 @@ class MountReports:
         """The same in detail. This takes about 0.1 ms."""
         if self._newest is None or self.recent(now_s) is _NO_SUMS:
             return Tally()
-        newest, oldest = MountReport.FromString(self._newest.raw), MountReport.FromString(self._marks[0].raw)
+        newest, oldest = decoding.decode(MountReport, self._newest.raw), decoding.decode(MountReport, self._marks[0].raw)
         return difference(newest, oldest, self._recent.span_s)
 
 

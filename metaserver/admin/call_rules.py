@@ -6,11 +6,12 @@ both. A caller with mount grants is confined by the call's handler, which gets a
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from keelfs.core.access.grant import NODE, Grant, Mode, Role
+from keelfs.core.errors import FsError
+from keelfs.core.settings import parse_object
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -67,10 +68,10 @@ def volume_named(method: str, request: Any) -> str:
 
 def _only_schedule(_: Grant, request: admin_pb2.SetVolumeRequest) -> None:
     try:
-        changes = json.loads(request.settings_json)
-    except (ValueError, RecursionError):
+        changes = parse_object(request.settings_json)
+    except FsError:
         changes = None
-    if not isinstance(changes, dict) or not changes.keys() <= _SCHEDULE:
+    if changes is None or not changes.keys() <= _SCHEDULE:
         raise Denied("an operator may change only --backup-interval and --backups; ask an administrator")
 
 

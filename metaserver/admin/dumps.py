@@ -31,7 +31,7 @@ from keelfs.metaserver.replica import backup_state, log_format, slices_in_use
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
 from keelfs.protocol import wire
-from keelfs.protos import admin_pb2, dump_pb2
+from keelfs.protos import admin_pb2, decoding, dump_pb2
 from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
@@ -42,6 +42,7 @@ DUMPS_MAX: Final = 2
 #: A process that reads the state is ended after so long without progress, because it keeps old pages in use.
 STALL_S: Final = 900.0
 NODES_MAX: Final = 1024  # of a batch
+BATCH_FIELDS_MAX: Final = 1 << 19
 
 #: Settings that are a volume's own and not its dump's.
 _OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_lost", "backup_last_s", "backup_error")
@@ -172,6 +173,7 @@ class Dumps:
     async def load(self, leader_state: LeaderState, request: admin_pb2.LoadNodesRequest) -> admin_pb2.LoadProgress:
         """Load one batch."""
         try:
+            decoding.check(dump_pb2.Batch, request.nodes, BATCH_FIELDS_MAX)
             op = log_format.load_nodes(request.volume_id, request.batch, request.nodes)
         except DecodeError as error:
             raise AdminError(errno.EINVAL, "bad-dump", f"batch {request.batch} cannot be decoded") from error
@@ -193,7 +195,7 @@ class Dumps:
 def beginning(name: str, encoded: bytes, store: str = "", *, adopt: bool = False) -> ops.BeginLoad:
     """The first operation of a load, made from a dump's encoded header. Raises AdminError."""
     try:
-        header = dump_pb2.Header.FromString(encoded)
+        header = decoding.decode(dump_pb2.Header, encoded)
         given = json.loads(header.settings_json)
         settings = {key: value for key, value in given.items() if key not in _OWN}
     except (DecodeError, ValueError, AttributeError) as error:

@@ -36,6 +36,7 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import decoding
 from keelfs.protos.visitor import ADDRESS_KEY, LOGIN_KEY
 from keelfs.raft.errors import ReplicationError
 
@@ -90,6 +91,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                     await context.write(piece)
                 require_unmoved()
 
+        handler = handler._replace(request_deserializer=decoding.deserializer(handler.request_deserializer))
         return handler._replace(**{kind: stream if inspect.isasyncgenfunction(inner) else answer})
 
     @contextlib.asynccontextmanager

@@ -30,6 +30,7 @@ from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import snapshot_changes, snapshot_list
 from keelfs.protocol import wire
+from keelfs.protos import decoding
 from keelfs.protos import meta_pb2 as pb
 
 _READS: Final = ("list_snapshots", "list_changed", "getattr", "readdir")
@@ -95,7 +96,7 @@ async def restore(resources: ServerResources, volume: str, path: bytes, name: by
 
 def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
     try:
-        request = pb.Request.FromString(encoded if len(encoded) <= 2 * wire.PATH_BYTES_MAX else b"")
+        request = decoding.decode(pb.Request, encoded if len(encoded) <= 2 * wire.PATH_BYTES_MAX else b"")
     except DecodeError:
         request = pb.Request()
     if (kind := str(request.WhichOneof("op"))) not in kinds:

@@ -4,14 +4,18 @@ Rules
  - A request names a byte of a file, or a slice that is leased to the session. The server derives the object's name.
  - A confined session gets no URL for a block with bytes that it may not read (readable.py). The server reads its part for it.
  - A request may wait for keys or for the store, so each has a task. A session has at most REQUESTS_MAX of them.
+ - The threads of a store serve their queue in order. So an identity and its tokens get only RUNNING_MAX places in it.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint, reads
@@ -30,13 +34,17 @@ from keelfs.metaserver.buckets import Block, VolumeObjects
 from keelfs.metaserver.data import readable
 from keelfs.metaserver.data.copy_check import CopyCheck
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.session.endings import broken
+from keelfs.metaserver.session.streams import Budget, Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX
 
 #: What a request is charged to its identity's share: about the time to sign a full answer.
 _REQUEST_S: Final = 0.0005
+#: Requests of one kind for one volume: of an identity, of its tokens for one directory, and of one token.
+RUNNING_MAX: Final = (32, 16, 16)
+_TASK_BYTES: Final = 2048
 
 
 class ObjectRequests:
@@ -47,6 +55,7 @@ class ObjectRequests:
         self._txn = txn
         self._tasks = BackgroundTasks()
         self._under_way: Counter[int] = Counter()  # by session
+        self._places: WeakValueDictionary[tuple[Budget, int, str], asyncio.Semaphore] = WeakValueDictionary()
 
     def begin(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
         """Answer a request of ANSWERS soon. Raises FsError."""
@@ -54,7 +63,9 @@ class ObjectRequests:
             raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
         self._under_way[stream.session] += 1
         stream.in_flight += 1
-        self._tasks.start(self._answer(stream, request, damaged))
+        raw = request.SerializeToString()  # it waits encoded
+        stream.lane.hold(_TASK_BYTES + len(raw))
+        self._tasks.start(self._answer(stream, request.id, request.WhichOneof("op") or "", raw, damaged))
 
     def end(self) -> None:
         self._tasks.cancel()
@@ -71,22 +82,36 @@ class ObjectRequests:
         stores = buckets.required(self._resources.config.buckets)
         return stores.of_volume(volume.name, mirror.settings_for_mount(self._txn, volume), cluster)
 
-    async def _answer(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
-        kind = request.WhichOneof("op") or ""
-        try:
+    async def _run(self, stream: Stream, kind: str, raw: bytes) -> pb.Response:
+        """Wait for a place and a turn, and make the answer."""
+        async with contextlib.AsyncExitStack() as places:
+            for budget in reversed(stream.budget.levels):
+                new = asyncio.Semaphore(RUNNING_MAX[len(budget.above)])
+                await places.enter_async_context(self._places.setdefault((budget, stream.volume, kind), new))
+            if stream.ending is not None:
+                return pb.Response()
             await stream.lane.share.turn(stream.lane.owner)
             stream.lane.share.charge(_REQUEST_S)
-            response = await ANSWERS[kind](self, stream, getattr(request, kind))
+            return await ANSWERS[kind](self, stream, getattr(wire.decode_request(raw), kind))
+
+    async def _answer(
+        self, stream: Stream, request_id: int, kind: str, raw: bytes, damaged: Callable[[str, CorruptState], FsError]
+    ) -> None:
+        try:
+            response = await self._run(stream, kind, raw)
             if stream.ending is None:  # the grant may have been revoked meanwhile
-                response.id = request.id
+                response.id = request_id
                 stream.frame.responses.append(response)
                 stream.account(response.ByteSize())
         except FsError as error:
-            wire.encode_error(stream.frame, request.id, error)
+            wire.encode_error(stream.frame, request_id, error)
         except CorruptState as damage:
-            wire.encode_error(stream.frame, request.id, damaged(kind, damage))
+            wire.encode_error(stream.frame, request_id, damaged(kind, damage))
+        except wire.FrameError as error:  # encoding it again has made it longer
+            stream.end(broken(str(error)))
         except Exception as error:
             self._resources.on_fatal(error)
+        stream.lane.resume(lambda: None, _TASK_BYTES + len(raw))
         self._under_way[stream.session] -= 1
         if not self._under_way[stream.session]:
             del self._under_way[stream.session]

@@ -92,14 +92,16 @@ class Lessor:
         if not is_load:
             self.table.add(directory.ino, lease)
 
+        request_id = request.id  # the request itself may be large
+
         def answer(is_open_elsewhere: bool) -> None:
             stream.in_flight -= 1
             if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
             if not is_open_elsewhere and self.table.get(directory.ino) is lease:
-                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, message)
+                self._send(stream, stream.frame.responses.add(id=request_id), directory.ino, lease, message)
             else:
-                wire.encode_error(stream.frame, request.id, FsError(errno.EAGAIN, "another mount uses the directory"))
+                wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
         stream.in_flight += 1

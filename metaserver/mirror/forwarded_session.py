@@ -30,8 +30,8 @@ from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.settings import with_encoding_of
+from keelfs.protocol import wire
 from keelfs.protocol.client_stream import ClientStream, Disconnected
-from keelfs.protocol.wire import Received
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
@@ -131,15 +131,16 @@ class ForwardedSession:
     def renew(self, stream: Stream) -> bool:
         return False
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[Received]) -> list[Received]:
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         here, expected = [], 0
         # Only the source knows which removed files the session has open, so it decides on reads that the guard here refuses.
         guard = self._stream.guard if self._stream is not None and self._source is not None else None
         there = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, released=frame.released, detach=frame.detach)
-        for request, raw in requests:
+        for raw in requests:
+            request = wire.decode_request(raw)
             kind = request.WhichOneof("op")
             if kind is None or (kind in HERE and (guard is None or guard.allows(request, kind))):
-                here.append((request, raw))
+                here.append(raw)
             else:
                 there.requests.append(raw)
                 expected += 1

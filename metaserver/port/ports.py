@@ -26,7 +26,7 @@ from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.port import descriptors
 from keelfs.metaserver.port.admin_port import CALLS_MAX, AdminPort
 from keelfs.metaserver.port.client_port import FramedListener, Refer
-from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc
+from keelfs.protos import activity_pb2_grpc, admin_pb2_grpc, changelog_pb2_grpc, decoding
 from keelfs.protos.dump_frames import MESSAGE_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ _GRPC_OPTIONS: Final = (
     ("grpc.http2.max_ping_strikes", 0),  # an idle client pings every few seconds, to notice soon that we are gone
     ("grpc.max_connection_idle_ms", 300_000),  # a connection without calls is closed then, and made again with the next one
     ("grpc.http2.hpack_table_size.decoder", 4096),  # what request_heads.py reads along with
+    decoding.NO_COMPRESSION,
 )
 
 

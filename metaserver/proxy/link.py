@@ -18,7 +18,7 @@ from keelfs.base.errors import FormatError
 from keelfs.base.log import get_logger
 from keelfs.metaserver.config import split_address
 from keelfs.protocol.client_stream import names_a_node
-from keelfs.protos import link_pb2, meta_pb2
+from keelfs.protos import decoding, link_pb2, meta_pb2
 from keelfs.protos.framing import MAGIC, SERVER_FRAME_BYTES_MAX, Deframer, framed
 
 if TYPE_CHECKING:
@@ -33,6 +33,9 @@ REQUEST: Final = meta_pb2.ClientFrame(link=True).SerializeToString()
 UNSENT_BYTES_MAX: Final = 256 << 20
 HELD_FRAME_BYTES: Final = 40  # memory of a frame that waits, beyond its length
 _FRAME_BYTES_AIM: Final = 1 << 20
+_ITEMS_MAX: Final = 4096  # of a frame
+#: Of a frame: 16 for each item, and those of three megabytes of numbers.
+FIELDS_MAX: Final = 1 << 18
 
 
 class LinkEnd(Protocol):
@@ -102,7 +105,7 @@ class Link(asyncio.Protocol):
             self._flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
         self._unsent_bytes += self._unsent.items.add(**item).ByteSize()
-        if self._unsent_bytes >= _FRAME_BYTES_AIM:
+        if self._unsent_bytes >= _FRAME_BYTES_AIM or len(self._unsent.items) >= _ITEMS_MAX:
             self._write()
 
     @property
@@ -157,7 +160,7 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         try:
-            frames = [link_pb2.LinkFrame.FromString(raw) for raw in self._deframer.feed(data)]
+            frames = [decoding.decode(link_pb2.LinkFrame, raw, FIELDS_MAX) for raw in self._deframer.feed(data)]
         except (FormatError, DecodeError) as error:
             _log.warning("closing the link to a node, because its frames cannot be read", reason=str(error))
             self.close()

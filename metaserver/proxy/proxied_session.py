@@ -206,14 +206,14 @@ class ProxiedSession:
             self._proxy.renewals.ask(stream)
         return True
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[wire.Received]) -> list[wire.Received]:
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         stream, here, there, is_dropped = self.stream, [], [], False
         assert stream is not None
-        for received in requests:
-            request, raw = received
+        for raw in requests:
+            request = wire.decode_request(raw)
             kind = request.WhichOneof("op") or ""
             if self._is_for_here(stream, request, kind):
-                here.append(received)
+                here.append(raw)
             elif self.is_cut_off:
                 is_dropped = True  # the mount sends it again on its next stream
             else:

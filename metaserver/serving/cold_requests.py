@@ -100,9 +100,10 @@ _ROWS: Final[dict[str, _Row]] = {
 }
 
 
-def _read(stream: Stream, request: pb.Request, txn: ReadTxn) -> None:
-    kind = request.WhichOneof("op") or ""
-    _ROWS[kind](WithSnapshots(txn), stream, getattr(request, kind))
+def _read(stream: Stream, raw: bytes, txn: ReadTxn) -> None:
+    request = wire.decode_request(raw)
+    if (kind := request.WhichOneof("op") or "") in _ROWS:
+        _ROWS[kind](WithSnapshots(txn), stream, getattr(request, kind))
 
 
 def _listing_of(stream: Stream, request: pb.Request) -> int:
@@ -144,12 +145,12 @@ class ColdRequests:
             self._listed.clear()
         self._listed[listing] = time.monotonic() + KNOWN_S
 
-    def prefetch_read(self, stream: Stream, request: pb.Request) -> asyncio.Future[None]:
+    def prefetch_read(self, stream: Stream, request: pb.Request, raw: bytes) -> asyncio.Future[None]:
         """Like `prefetch`, for one of READS. Equal listings share one."""
         if not request.HasField("readdir"):
-            return self.prefetch(stream, [request])
+            return self.prefetch(stream, [raw])
         if (listing := _listing_of(stream, request)) not in self._listing:
-            self._listing[listing] = done = self.prefetch(stream, [request])
+            self._listing[listing] = done = self.prefetch(stream, [raw])
             done.add_done_callback(lambda _: self._prefetched(listing))
         return self._listing[listing]
 
@@ -157,8 +158,6 @@ class ColdRequests:
         del self._listing[listing]
         self._note_listed(listing)
 
-    def prefetch(self, stream: Stream, requests: Sequence[pb.Request]) -> asyncio.Future[None]:
+    def prefetch(self, stream: Stream, requests: Sequence[bytes]) -> asyncio.Future[None]:
         """`would_block` must have held for one of them."""
-        return self.prefetcher.prefetch(
-            stream, [partial(_read, stream, one) for one in requests if one.WhichOneof("op") in _ROWS]
-        )
+        return self.prefetcher.prefetch(stream, [partial(_read, stream, raw) for raw in requests])

@@ -24,7 +24,7 @@ from keelfs.metaserver.activity.tally import LEADER, Tally
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protocol.wire import Received
+from keelfs.protocol import wire
 from keelfs.protos.activity_pb2 import Period
 from keelfs.protos.latency import Durations, quantile_s
 
@@ -93,12 +93,12 @@ class LeaderActivity:
 
     # --- counting ---
 
-    def time_some(self, stream: Stream, requests: Sequence[Received], arrived_s: float) -> None:
+    def time_some(self, stream: Stream, requests: Sequence[bytes], arrived_s: float) -> None:
         """Choose the requests of a frame that are timed."""
         for at, weight in self._sampler.pick(len(requests)):
-            request = requests[at][0]
-            if (kind := request.WhichOneof("op")) and len(stream.timed) < _TIMED_MAX:
-                stream.timed[request.id] = partial(self._answered, stream.volume, kind, arrived_s, weight)
+            request_id, kind = wire.identify(requests[at])
+            if kind and len(stream.timed) < _TIMED_MAX:
+                stream.timed[request_id] = partial(self._answered, stream.volume, kind, arrived_s, weight)
 
     def _answered(self, volume: int, kind: str, arrived_s: float, weight: int) -> None:
         seconds, tallies, key = self._clock() - arrived_s, self._slots[-1].tallies, (LEADER, kind)

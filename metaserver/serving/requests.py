@@ -5,7 +5,8 @@
 There is no task per frame or request.
 Changes are answered by a callback when their entry is applied. Reads are answered while the frame is processed; in a cluster,
 all reads of a frame share one callback, which runs once the state is known to be current. Work beyond an identity's
-turn waits in the stream's lane (session/turns.py).
+turn waits in the stream's lane (session/turns.py). Requests are decoded one at a time, and wait encoded, because only then
+does their length tell their memory.
 """
 
 from __future__ import annotations
@@ -41,21 +42,13 @@ from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.raft.errors import ReplicationError
 
-#: The reads of one frame, each with the name of its operation.
-Reads = list[tuple[meta_pb2.Request, str]]
-
-
 Ts = TypeVarTuple("Ts")
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
 _ADD_SLICES: Final = frozenset((CommitSlices, CreateFiles, CompactChunk, Repack))
-#: Memory of a decoded message that waits, beyond its bytes on the wire.
+#: Memory of a message that waits, beyond its bytes on the wire.
 WAITING_BYTES: Final = 1024
-
-
-def _waiting_bytes(received: wire.Received) -> int:
-    return WAITING_BYTES + received[0].ByteSize()
 
 
 def _return_heard(stream: Stream, request_id: int) -> None:
@@ -101,12 +94,7 @@ class Requests:
         self._streams = streams
 
     def carry_out(
-        self,
-        session: LiveSession,
-        stream: Stream,
-        requests: list[wire.Received],
-        reported: bool = False,
-        warm: Container[int] = (),
+        self, session: LiveSession, stream: Stream, requests: list[bytes], reported: bool = False, warm: Container[int] = ()
     ) -> None:
         """Call this within a turn of the stream's lane. `reported`: see Admission.defers. `warm`: the ids of the requests
         whose pages were prefetched."""
@@ -124,31 +112,32 @@ class Requests:
             self._streams.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
 
     def _carry_out(
-        self, session: LiveSession, stream: Stream, requests: list[wire.Received], reported: bool, warm: Container[int]
+        self, session: LiveSession, stream: Stream, requests: list[bytes], reported: bool, warm: Container[int]
     ) -> None:
         # This loop runs for every request of every mount, so it looks up what it can only once.
         changes, queries, barrier = wire.CHANGES, self._queries, stream.barrier
-        waiting: Reads = []
+        waiting: list[bytes] = []  # reads
         may_wait = self._obstacles.concerns(stream)
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(requests)
         share, throttle, waiting_bytes, prefetcher = lane.share, lane.throttle, 0, self._cold.prefetcher
-        for request, sent in pending:
+        for sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
+            request = wire.decode_request(sent)
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
             # `is_tight` is the cheap half of `may_write`. The rest of the frame waits as a whole, to keep its order.
             is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
             if clock() > lane.ends_s or (is_tight and not lane.may_write):
-                rest = partial(self.carry_out, session, stream, [(request, sent), *pending], reported, warm)
+                rest = partial(self.carry_out, session, stream, [sent, *pending], reported, warm)
                 lane.interrupt(rest, writes=is_change)
                 break
             raw, WATCHDOG.request = sent, request
             if prefetcher.is_on and request.id not in warm and self._cold.would_block(stream, request, kind):
                 if kind in READS:
-                    self._prefetch_read(session, stream, (request, sent), reported)
+                    self._prefetch_read(session, stream, request, sent, reported)
                     continue
-                self._prefetch_rest(session, stream, [(request, sent), *pending], reported)
+                self._prefetch_rest(session, stream, [sent, *pending], reported)
                 break
             if stream.guard is not None and kind:
                 if self._is_refused(session, stream, request, kind):
@@ -156,7 +145,7 @@ class Requests:
                 raw = request.SerializeToString()  # the guard may have altered it
             if is_change and request.at_ns:  # made under a lease; waiting for a recall would reorder the journal
                 self._journaled(session, stream, request, kind, raw)
-            elif kind and may_wait and self._defers(session, stream, (request, raw), kind, reported):
+            elif kind and may_wait and self._defers(session, stream, request, raw, kind, reported):
                 continue
             elif is_change and request.seen:
                 self._journaled(session, stream, request, kind, raw)
@@ -170,8 +159,8 @@ class Requests:
             elif barrier is None:
                 queries.answer(session, stream, request, kind)
             else:
-                waiting.append((request, kind))
-                waiting_bytes += len(sent)
+                waiting.append(raw)
+                waiting_bytes += len(raw)
         if stream.backlog_bytes:  # changes are answered later
             stream.wake()
         if waiting and barrier is not None:
@@ -180,34 +169,37 @@ class Requests:
             answer = partial(self._answer_reads, session, stream, waiting)
             barrier(lambda error: lane.resume(partial(answer, error), waiting_bytes))
 
-    def _prefetch_read(self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool) -> None:
+    def _prefetch_read(
+        self, session: LiveSession, stream: Stream, request: meta_pb2.Request, raw: bytes, reported: bool
+    ) -> None:
         """Put off one read. It begins again from the guard, so it sees the state and the leases of that moment."""
         stream.in_flight += 1
-        stream.lane.hold(_waiting_bytes(received))
-        done = self._cold.prefetch_read(stream, received[0])
-        done.add_done_callback(lambda _: self._resume(session, stream, received, reported, (received[0].id,)))
+        stream.lane.hold(WAITING_BYTES + len(raw))
+        done, warm = self._cold.prefetch_read(stream, request, raw), (request.id,)
+        done.add_done_callback(lambda _: self._resume(session, stream, raw, reported, warm))
 
-    def _prefetch_rest(self, session: LiveSession, stream: Stream, rest: list[wire.Received], reported: bool) -> None:
+    def _prefetch_rest(self, session: LiveSession, stream: Stream, rest: list[bytes], reported: bool) -> None:
         """Changes keep their order, so the whole lane waits. Those of one frame wait for the disk together."""
-        ordered = [request for request, _ in rest if request.WhichOneof("op") not in READS]
-        again = partial(self.carry_out, session, stream, rest, reported, {request.id for request in ordered})
-        stream.lane.interrupt(again, after=self._cold.prefetch(stream, ordered))
+        first = [(wire.decode_request(raw), raw) for raw in rest[: wire.decodable_together(rest)]]
+        ordered = [(request.id, raw) for request, raw in first if request.WhichOneof("op") not in READS]
+        again = partial(self.carry_out, session, stream, rest, reported, {number for number, _ in ordered})
+        stream.lane.interrupt(again, after=self._cold.prefetch(stream, [raw for _, raw in ordered]))
 
-    def _defers(self, session: LiveSession, stream: Stream, received: wire.Received, kind: str, reported: bool) -> bool:
+    def _defers(
+        self, session: LiveSession, stream: Stream, request: meta_pb2.Request, raw: bytes, kind: str, reported: bool
+    ) -> bool:
         """Put off a request if a lease is in its way. `reported`: see Admission.defers."""
-        again = partial(self._resume, session, stream, received)
-        deferred = self._obstacles.defers(stream, received[0], kind, again, reported=reported)
+        again = partial(self._resume, session, stream, raw)
+        deferred = self._obstacles.defers(stream, request, kind, again, reported=reported)
         if deferred:
             stream.in_flight += 1
-            stream.lane.hold(_waiting_bytes(received))
+            stream.lane.hold(WAITING_BYTES + len(raw))
         return deferred
 
-    def _resume(
-        self, session: LiveSession, stream: Stream, received: wire.Received, reported: bool, warm: Container[int] = ()
-    ) -> None:
+    def _resume(self, session: LiveSession, stream: Stream, raw: bytes, reported: bool, warm: Container[int] = ()) -> None:
         """A request has waited for leases or pages. Other leases may be in its way by now."""
         stream.in_flight -= 1
-        stream.lane.resume(partial(self.carry_out, session, stream, [received], reported, warm), _waiting_bytes(received))
+        stream.lane.resume(partial(self.carry_out, session, stream, [raw], reported, warm), WAITING_BYTES + len(raw))
 
     def _is_refused(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str) -> bool:
         """Ask the stream's guard, and answer a request that it refuses."""
@@ -316,11 +308,11 @@ class Requests:
         if refusal is not None and not self._writes.is_again(item.session, item.seq):
             raise refusal
 
-    def _answer_reads(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
+    def _answer_reads(self, session: LiveSession, stream: Stream, waiting: list[bytes], error: ReplicationError | None) -> None:
         """Answer reads once the state is known to be current, or fail them with `error`."""
         self._watched(self._read, session, stream, waiting, error)
 
-    def _read(self, session: LiveSession, stream: Stream, waiting: Reads, error: ReplicationError | None) -> None:
+    def _read(self, session: LiveSession, stream: Stream, waiting: list[bytes], error: ReplicationError | None) -> None:
         if error is not None and not isinstance(error, SourceAway):
             stream.end(self._streams.ending_of(error))
             return
@@ -328,15 +320,16 @@ class Requests:
             return
         may_wait = self._leases.others_hold(session.id)  # a lease may have begun while the reads waited
         lane, clock, pending = stream.lane, stream.lane.share.clock, iter(waiting)
-        for request, kind in pending:
+        for raw in pending:
             if clock() > lane.ends_s:
-                lane.interrupt(partial(self._answer_reads, session, stream, [(request, kind), *pending], error))
+                lane.interrupt(partial(self._answer_reads, session, stream, [raw, *pending], error))
                 break
-            WATCHDOG.request = request
+            WATCHDOG.request = request = wire.decode_request(raw)
+            kind = request.WhichOneof("op") or ""
             stream.in_flight -= 1
             if stream.guard is not None and self._is_refused(session, stream, request, kind):
                 continue  # the state has changed while the read waited
-            if error is None and may_wait and self._defers(session, stream, (request, b""), kind, True):
+            if error is None and may_wait and self._defers(session, stream, request, raw, kind, True):
                 continue
             if error is None:
                 self._queries.answer(session, stream, request, kind)

@@ -315,7 +315,8 @@ class SessionStreams:
             self._hear(session, stream, frame)
             # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
             # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
-            is_passed_on = frame.detach and stream in self._forwarded
+            detach = frame.detach
+            is_passed_on = detach and stream in self._forwarded
             has_work = frame.requests or frame.released or frame.opened or frame.returned or is_passed_on
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
@@ -324,9 +325,9 @@ class SessionStreams:
                 lane.finish(began_s)
             else:
                 if has_work:
-                    lane.put_off(partial(self._handle, session, stream, frame, began_s), size)
+                    lane.put_off(partial(self._handle_later, session, stream, raw, began_s), size)
                 lane.received(began_s)
-            if frame.detach:
+            if detach:
                 stream.detaching = True
                 if stream not in self._forwarded:  # otherwise the source ends the session
                     lane.put_off(lambda: self._tasks.start(self._detach(session, stream)))
@@ -561,24 +562,39 @@ class SessionStreams:
             else:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
 
+    def _handle_later(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
+        """Handle a frame that has waited. Like requests, frames wait encoded."""
+        self._handle(session, stream, wire.decode_frame(raw), arrived_s)
+
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""
         if frame.released:
             self._open_files.release(session.id, frame.released)
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
             frame.ClearField("released")
-            stream.lane.interrupt(partial(self._handle, session, stream, frame, arrived_s))
+            stream.lane.interrupt(partial(self._handle_later, session, stream, frame.SerializeToString(), arrived_s))
             return
-        requests = wire.decode_requests(frame)
+        requests = frame.requests[:]
         if self._activity is not None:
             self._activity.time_some(stream, requests, arrived_s)
         if frame.returned:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._leases.returned(session.id, frame.returned)
         if (forwarded := self._forwarded.get(stream)) is not None:
-            requests = forwarded.pass_on(frame, requests)
-        if requests:
+            self._pass_on(session, stream, forwarded, frame, requests)
+        elif requests:
             self._requests.carry_out(session, stream, requests)
+
+    def _pass_on(
+        self, session: LiveSession, stream: Stream, forwarded: Forwarded, frame: meta_pb2.ClientFrame, requests: list[bytes]
+    ) -> None:
+        """Forward a frame, and carry out the requests that stay here. A long one takes several steps."""
+        if rest := requests[(count := wire.decodable_together(requests)) :]:
+            last = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
+            frame.detach = False
+            stream.lane.interrupt(partial(self._pass_on, session, stream, forwarded, last, rest))
+        if here := forwarded.pass_on(frame, requests[:count]):
+            self._requests.carry_out(session, stream, here)
 
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
         """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""

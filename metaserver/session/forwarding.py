@@ -10,7 +10,6 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
-from keelfs.protocol.wire import Received
 from keelfs.protos import meta_pb2
 
 
@@ -36,7 +35,7 @@ class Forwarded(Protocol):
     def renew(self, stream: Stream) -> bool:
         """The mount asks for a renewal. False: this node grants it by itself."""
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[Received]) -> list[Received]:
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         """Forward the owner's part of a frame with these requests. Returns the requests to answer here. Raises FrameError."""
 
     def leave(self) -> None:

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, cast
 from google.protobuf.message import DecodeError
 
 from keelfs.base.names import NAME
+from keelfs.protos import decoding
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.errors import ReplicationError
@@ -250,7 +251,7 @@ def decode(data: bytes) -> m.Message | Control:
             return _decode_append(data)
         if data[:1] == _APPEND_REPLY:
             return _decode_reply(data)
-        return _decode_row(pb.Frame.FromString(data))
+        return _decode_row(decoding.decode(pb.Frame, data))
     except (DecodeError, struct.error, ValueError) as error:  # ValueError: no UTF-8, in some versions of protobuf
         raise WireError(f"{len(data)} bytes that are no frame") from error
 

@@ -29,7 +29,9 @@ class Intruder:
         self.end: pb.End | None = None
 
     def send(self, **frame: Any) -> None:
-        raw = pb.ClientFrame(**frame).SerializeToString()
+        self.write(pb.ClientFrame(**frame).SerializeToString())
+
+    def write(self, raw: bytes) -> None:
         self._writer.write(len(raw).to_bytes(4, "big") + raw)
 
     async def receive(self) -> pb.ServerFrame:

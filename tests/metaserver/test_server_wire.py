@@ -218,10 +218,10 @@ def test_a_log_entry_replays_as_it_was_proposed(samples, now_ns):
 @given(st.binary(max_size=200))
 def test_any_bytes_are_a_frame_or_a_frame_error(raw):
     try:
-        requests = wire.decode_requests(wire.decode_frame(raw))
+        requests = list(map(wire.decode_request, wire.decode_frame(raw).requests))
     except wire.FrameError:
         return
-    for request, _ in requests:
+    for request in requests:
         kind = request.WhichOneof("op")
         if kind in wire.CHANGES:
             wire.CHANGES[kind].decode(getattr(request, kind))

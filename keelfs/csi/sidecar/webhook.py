@@ -9,7 +9,7 @@ import ssl
 import time
 from functools import partial
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 from starlette.applications import Starlette
 from starlette.requests import ClientDisconnect, Request
@@ -29,6 +29,8 @@ from keelfs.metrics.endpoint import serving_in_client
 from keelfs.metrics.process import BASIC
 
 _BODY_BYTES_MAX: Final = 2 << 20
+#: A pod with hundreds of containers has fewer. Each takes up to some 200 bytes once it is parsed.
+_VALUES_MAX: Final = 1 << 16
 _BODY_S: Final = 10.0
 _CERTIFICATE_EVERY_S: Final = 30.0
 _RETRY: Final = RetryPolicy(1.0, _CERTIFICATE_EVERY_S)
@@ -45,10 +47,20 @@ def application(api: Api, template: Template) -> Starlette:
 
 async def _mutate(api: Api, template: Template, request: Request) -> Response:
     try:
-        response = await admission.review(api, json.loads(await _body(request))["request"], template)
+        response = await admission.review(api, _parsed(await _body(request))["request"], template)
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, TimeoutError, ClientDisconnect):
         return PlainTextResponse("this is not an AdmissionReview of a valid pod\n", HTTPStatus.BAD_REQUEST, _CLOSE)
     return JSONResponse({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}, headers=_CLOSE)
+
+
+def _parsed(body: bytes) -> Any:
+    """Parse JSON, unless it has too many values. Raises ValueError."""
+    text = body.decode()
+    parts = text.replace("\\\\", "").replace('\\"', "").split('"', 4 * _VALUES_MAX)
+    outside = "".join(parts[::2])  # of strings
+    if sum(map(outside.count, ",[{")) > _VALUES_MAX:
+        raise ValueError("too many values")
+    return json.loads(text)
 
 
 async def _body(request: Request) -> bytes:
