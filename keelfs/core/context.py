@@ -29,7 +29,7 @@ class Context(NamedTuple):
     (cluster/succession.py). `seq` is the item's.
     `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
     day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
-    `entry_ns`, the steady time."""
+    `entry_ns`, the steady time. `identity`: who has asked the service for the change, if it is no session's."""
 
     version: int
     now_ns: int
@@ -39,6 +39,7 @@ class Context(NamedTuple):
     accounting: UsageAccounting
     entry_ns: int
     wall_ns: int
+    identity: str = ""
 
 
 def journal_time(at_ns: int, wall_ns: int) -> int:

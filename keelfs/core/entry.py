@@ -719,7 +719,7 @@ class Item(NamedTuple):
     acked_seq: int
     op: Op
     at_ns: int = 0
-    identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
+    identity: str = ""  # who asked the service for it, on the admin port
     after: int = 0  # the seq of an item with `at_ns` that this one builds on
 
 

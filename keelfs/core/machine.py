@@ -371,7 +371,7 @@ def _apply_item(
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
-        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times), item.op)
+        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times, item.identity), item.op)
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:

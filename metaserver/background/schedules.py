@@ -1,12 +1,15 @@
 """Creates and deletes the snapshots of schedules, as schedule_rule.py decides.
 
 The state has all that this needs, so a new leader continues. The schedules take turns, with a pause after each and after each
-operation. So many of them spread over minutes.
+operation. So many of them spread over minutes. One identity has at most TURNS_MAX turns in a round, and its others in the next.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import math
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -36,6 +39,7 @@ _log = get_logger(__name__)
 #: Between two rounds through all schedules.
 INTERVAL_S: Final = 60.0
 PAUSE_S: Final = 0.01
+TURNS_MAX: Final = 6000
 #: After a failure, a schedule waits this long, so that refused operations do not fill the log.
 RETRY_NS: Final = 600 * 10**9
 
@@ -48,6 +52,12 @@ class Overdue(NamedTuple):
     why: str
 
 
+def _creator(value: bytes) -> int:
+    with contextlib.suppress(CorruptState):  # the schedule's turn reports it
+        return schedule.creator(value)
+    return 0
+
+
 class Schedules:
     """`wall_ns`: the time of day. Each round replaces `overdue`, which is by volume, and then by directory."""
 
@@ -57,6 +67,7 @@ class Schedules:
         self._leases = leases
         self._wall_ns = wall_ns
         self.overdue: dict[int, dict[int, Overdue]] = {}
+        self._rounds = 0
 
     async def run(self) -> None:
         """Carry out the schedules until cancelled."""
@@ -65,16 +76,21 @@ class Schedules:
             await self.round()
 
     async def round(self) -> None:
-        """Give each schedule one turn, and delete expired undo snapshots. Logs one warning for each volume with failures."""
-        key, overdue, failed = b"", dict[int, dict[int, Overdue]](), dict[int, Ino]()
-        while (pair := next(self._txn.scan(keys.SCHEDULE, key), None)) is not None:
-            key = pair[0]
+        """Give the schedules their turns, and delete expired undo snapshots. Logs one warning for each volume with failures."""
+        overdue, failed = dict[int, dict[int, Overdue]](), dict[int, Ino]()
+        totals = Counter([_creator(value) async for _, value in paced(Paged(self._txn).scan(keys.SCHEDULE))])
+        seen, self._rounds = Counter[int](), self._rounds + 1
+        async for key, value in paced(Paged(self._txn).scan(keys.SCHEDULE)):
             volume, ino = keys.short_at(key, 1), Ino(keys.number_at(key, 5))
             last, now_ns = self.overdue.get(volume, {}).get(ino), self._writes.now_ns
-            try:
-                if last is not None and now_ns < last.retry_ns:
+            seen[creator := _creator(value)] += 1
+            is_skipped = (seen[creator] + self._rounds) % math.ceil((totals[creator] or 1) / TURNS_MAX)
+            if is_skipped or (last is not None and now_ns < last.retry_ns):
+                if last is not None:
                     overdue.setdefault(volume, {})[ino] = last
-                elif self._is_writable(volume):
+                continue
+            try:
+                if self._is_writable(volume):
                     await self._turn(reads.volume(self._txn, volume), ino)
             except (FsError, CorruptState, ReplicationError) as error:
                 overdue.setdefault(volume, {})[ino] = Overdue(last.since_ns if last else now_ns, now_ns + RETRY_NS, str(error))

@@ -35,6 +35,8 @@ _log = get_logger(__name__)
 
 #: Inodes per step. A step blocks requests for about 10 ms.
 STEP: Final = 500
+#: The steps of one volume before the others have their turn.
+TURN_STEPS: Final = 200
 #: With more open files than this, they are not checked one by one; every removed file becomes an orphan first.
 HELD_MAX: Final = 5000
 INTERVAL_S: Final = 10.0
@@ -158,8 +160,11 @@ class Sweeper:
                     await self._wake.wait()
 
     async def _sweep(self, volume: int) -> None:
-        removed = 0
+        removed = steps = 0
         while self._may_remove(volume) and sweep.has_work(self._txn, volume, self._writes.now_ns):
+            if (steps := steps + 1) > TURN_STEPS:
+                self._wake.set()
+                break
             self._volume = volume
             if self._pace is not None:
                 await self._pace()

@@ -19,6 +19,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Final
 
+from keelfs.base.shares import leaves_reserve
 from keelfs.core.access.grant import Mode
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.permit import Permit
@@ -26,6 +27,8 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.group_limits import KEY_BYTES, MEMBERS_MAX, NAME, WEIGHT_MAX
 
+#: Of MEMBERS_MAX. It is small, because most groups have only one identity.
+RESERVE: Final = 64
 SWEEP_S: Final = 1.0
 GRACE_S: Final = 3.0
 SETTLING_S: Final = 10.0
@@ -63,6 +66,7 @@ class _Member:
     entry: pb.GroupMember
     known: int  # the digest of the list that it has; 0: none
     digest: bytes  # of its entry
+    name: str  # of its identity
     ended_s: float | None = None  # when its stream was first seen ended
 
 
@@ -98,8 +102,11 @@ class CacheGroups:
             self._remove(former)  # its session has expired
         if len(group.members) >= MEMBERS_MAX:
             raise FsError(errno.EUSERS, f"the cache group {m.name} has {MEMBERS_MAX} members already")
+        _require_share(group, permit.grant.name)
         digest = hashlib.blake2b(entry.SerializeToString(), digest_size=16).digest()
-        group.members[entry.key] = self._members[stream.session] = _Member(group, stream, entry, m.known, digest)
+        group.members[entry.key] = self._members[stream.session] = _Member(
+            group, stream, entry, m.known, digest, permit.grant.name
+        )
         group.changed.setdefault(entry.key, False)
         self._announce_soon(group)
 
@@ -160,6 +167,13 @@ class CacheGroups:
         group.quiet_until_s = self._clock() + min(_PAUSE_S * len(members), _PAUSE_MAX_S)
         if not members:
             del self._groups[group.name, group.scope]
+
+
+def _require_share(group: _Group, name: str) -> None:
+    free = MEMBERS_MAX - len(group.members)
+    own = sum(one.name == name for one in group.members.values()) if name and free <= RESERVE else 0
+    if not leaves_reserve(own, free, RESERVE):
+        raise FsError(errno.EUSERS, f"{name} has {own} members in the cache group {group.name}, and others need the rest")
 
 
 def _digest(group: _Group) -> int:

@@ -11,13 +11,10 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from keelfs.base.shares import reserve_of
 from keelfs.metaserver.access.caller import Caller
 
 _T = TypeVar("_T")
-
-RESERVE_MAX: Final = 2048
-#: Once only the reserve is left, an owner may take one more only if this many times its own are still free.
-_FREE_PER_OWN: Final = 8
 
 
 class Owner(NamedTuple):
@@ -39,13 +36,8 @@ def owner_of(caller: Caller) -> Owner:
 
 def reserves(most: int) -> tuple[int, int]:
     """How much of an identity's limit one token leaves to the others, and how much all tokens of one directory do."""
-    reserve = min(most // 4, RESERVE_MAX)
+    reserve = reserve_of(most)
     return reserve, (reserve + 1) // 2
-
-
-def leaves_reserve(own: int, free: int, reserve: int) -> bool:
-    """Whether an owner may take one more. The reserve is for owners that have few."""
-    return free > reserve or not own or own * _FREE_PER_OWN < free
 
 
 def excess(items: Iterable[tuple[Owner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:

@@ -12,7 +12,8 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from keelfs.metaserver.limits.owners import FairQueue, leaves_reserve
+from keelfs.base.shares import leaves_reserve
+from keelfs.metaserver.limits.owners import FairQueue
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos.lease_times import LEASE_S

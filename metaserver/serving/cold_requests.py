@@ -160,4 +160,4 @@ class ColdRequests:
 
     def prefetch(self, stream: Stream, requests: Sequence[bytes]) -> asyncio.Future[None]:
         """`would_block` must have held for one of them."""
-        return self.prefetcher.prefetch(stream, [partial(_read, stream, raw) for raw in requests])
+        return self.prefetcher.prefetch(stream.lane.share, [partial(_read, stream, raw) for raw in requests], stream)

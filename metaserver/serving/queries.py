@@ -25,6 +25,7 @@ from keelfs.core.model import Inode
 from keelfs.core.ops.lock import requested
 from keelfs.core.snapshots.namespace import WithSnapshots, is_live
 from keelfs.core.space import quotas
+from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.own_trash import OwnTrash
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.orphans import Orphans
@@ -326,7 +327,9 @@ def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_
 
 def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     by_service = is_presigned(reads.volume(query.txn, session.volume).settings_json)
-    taken = [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit)
+    taken = (
+        [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit, name_of(session.identity))
+    )
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
         response.doomed.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)

@@ -46,9 +46,16 @@ Ts = TypeVarTuple("Ts")
 
 #: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
 RESULTS_MAX: Final = 1 << 18
+#: The streams of one identity divide this among them. Each keeps RESULTS_MIN, which is twice what a mount has in flight.
+IDENTITY_RESULTS_MAX: Final = 1 << 22
+RESULTS_MIN: Final = 8192
 _ADD_SLICES: Final = frozenset((CommitSlices, CreateFiles, CompactChunk, Repack))
 #: Memory of a message that waits, beyond its bytes on the wire.
 WAITING_BYTES: Final = 1024
+
+
+def _results_max(stream: Stream) -> int:
+    return min(IDENTITY_RESULTS_MAX // (len(stream.budget.levels[0].streams) or 1), RESULTS_MAX)
 
 
 def _return_heard(stream: Stream, request_id: int) -> None:
@@ -233,7 +240,8 @@ class Requests:
 
     def _change(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         seq, acked_seq = request.seq, session.acked_seq
-        if seq - acked_seq > RESULTS_MAX and not self._queries.clones.is_running(session.id, acked_seq + 1):
+        is_ahead = seq - acked_seq > RESULTS_MIN and seq - acked_seq > _results_max(stream)
+        if is_ahead and not self._queries.clones.is_running(session.id, acked_seq + 1):
             stream.end(UNACKNOWLEDGED)
             return
         try:

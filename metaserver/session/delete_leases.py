@@ -34,6 +34,8 @@ CLAIM_LIMIT: Final = 1024
 CLAIM_DEFAULT: Final = 256
 CLAIM_S: Final = 60.0
 CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
+#: The same for an identity in one volume. It is below UNDELETED_FREE, so that its claims alone cannot stop other writers.
+IDENTITY_CLAIMED_MAX: Final = 2 * CLAIMED_MAX
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 4096
 #: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
@@ -48,6 +50,7 @@ _POINTS: Final = 16
 class _Claim(NamedTuple):
     session: int
     lapses_s: float
+    owner: tuple[str, int]  # the name of the identity, and the volume
 
 
 class _Point(NamedTuple):
@@ -89,18 +92,21 @@ class Deletes:
     def claimed(self) -> int:
         return len(self._claims)
 
-    def claim(self, session: int, volume: int, limit: int) -> list[Doomed]:
-        """Claim slices for this session to delete: at most `limit` (0: the default), and none while it has CLAIMED_MAX."""
+    def claim(self, session: int, volume: int, limit: int, name: str = "") -> list[Doomed]:
+        """Claim slices for this session to delete: at most `limit` (0: the default), and none while it or the identity `name`
+        has its maximum."""
         self._note()
         now_s = self._clock()
         if now_s < self._barren_until_s.get(volume, 0.0):
             return []
-        claimed = sum(claim.session == session and claim.lapses_s > now_s for claim in self._claims.values())
-        limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimed)
+        owner = name, volume
+        claimers = [claim.session for claim in self._claims.values() if claim.owner == owner and claim.lapses_s > now_s]
+        limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimers.count(session))
+        limit = min(limit, IDENTITY_CLAIMED_MAX - len(claimers)) if name else limit
         lapses_s = now_s + CLAIM_S
         taken = self._due(volume, limit)
         for slice_ in taken:
-            self._claims[slice_.slice] = _Claim(session, lapses_s)
+            self._claims[slice_.slice] = _Claim(session, lapses_s, owner)
         return taken
 
     @property

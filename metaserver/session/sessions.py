@@ -24,13 +24,13 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.shares import leaves_reserve
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, Session
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
-from keelfs.metaserver.limits.owners import leaves_reserve
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session import lease_period

@@ -10,9 +10,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from keelfs.base.shares import leaves_reserve
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
-from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, leaves_reserve, reserves
+from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, reserves
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER

@@ -103,7 +103,8 @@ class Prefetcher:
         self._off_s = -math.inf
         self._threads = ThreadPoolExecutor(THREADS, thread_name_prefix="prefetch")
         self._running: set[_Rough] = set()
-        self._waiting: OrderedDict[Hashable, deque[tuple[Read, _Batch]]] = OrderedDict()  # by owner, the next one first
+        # By owner and its part, the next ones first.
+        self._waiting: OrderedDict[Hashable, OrderedDict[Hashable, deque[tuple[Read, _Batch]]]] = OrderedDict()
 
     def start(self) -> None:
         self._loop_faults, self._sample_s = _faults(), -math.inf
@@ -145,10 +146,11 @@ class Prefetcher:
                 return True
         return False
 
-    def prefetch(self, owner: Hashable, reads: Sequence[Read]) -> asyncio.Future[None]:
-        """Run at least one read in threads. The future never fails. Owners take turns; each must bound what it has waiting."""
+    def prefetch(self, owner: Hashable, reads: Sequence[Read], part: Hashable = None) -> asyncio.Future[None]:
+        """Run at least one read in threads. The future never fails. Owners take turns, and so do the parts of each. An owner
+        must bound what it has waiting."""
         batch = _Batch(len(reads), asyncio.get_running_loop().create_future())
-        self._waiting.setdefault(owner, deque()).extend([(read, batch) for read in reads])
+        self._waiting.setdefault(owner, OrderedDict()).setdefault(part, deque()).extend([(read, batch) for read in reads])
         self._dispatch()
         return batch.done
 
@@ -156,7 +158,10 @@ class Prefetcher:
         waiting = self._waiting
         while waiting and len(self._running) < THREADS:
             owner = LOG if LOG in waiting else next(iter(waiting))
-            read, batch = waiting[owner].popleft()
+            part, reads = waiting[owner].popitem(last=False)
+            read, batch = reads.popleft()
+            if reads:
+                waiting[owner][part] = reads
             waiting.move_to_end(owner)
             if not waiting[owner]:
                 del waiting[owner]

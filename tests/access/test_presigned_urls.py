@@ -5,6 +5,7 @@ KEELFS_TEST_S3_PORT names a real S3 server on 127.0.0.1 with the keys of object_
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import http.client
 import json
@@ -39,6 +40,7 @@ from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.snapshots import catalog, namespace
 from keelfs.metaserver.admin.dumps import beginning
+from keelfs.metaserver.data import object_requests
 from keelfs.objects import block, ownership
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.store import CloudStore
@@ -384,3 +386,24 @@ async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictBuc
 def test_a_dump_keeps_the_setting_if_it_can(store: str, access: str) -> None:
     header = dump_pb2.Header(settings_json='{"store": "s3://bucket", "data_access": "presigned"}')
     assert json.loads(beginning("vol", header.SerializeToString(), store).settings_json)["data_access"] == access
+
+
+async def test_an_identity_leaves_places_in_the_queue_of_a_store(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    queued, goes = list[int](), asyncio.Event()
+
+    async def slow(_: object, stream: Any, __: object) -> pb.Response:
+        queued.append(stream.session)
+        await goes.wait()
+        return pb.Response()
+
+    monkeypatch.setitem(object_requests.ANSWERS, "probe_store", slow)
+    greedy = [scene.eve, await scene.site.client("eve").peer(subdir=b"home")]
+    floods = asyncio.gather(*[one.ask([pb.Request(probe_store={}) for _ in range(REQUESTS_MAX)]) for one in greedy])
+    streams = [scene.site.server.leader_state.sessions.get(one.attached.session).stream for one in greedy]
+    await until(lambda: all(one.in_flight == REQUESTS_MAX for one in streams))
+    other = asyncio.ensure_future(scene.admin.read(probe_store={}))
+    await until(lambda: scene.admin.attached.session in queued)
+    assert len(queued) <= object_requests.RUNNING_MAX[0] + 1
+    goes.set()
+    assert not any(one.errno for answers in (*await floods, [await other]) for one in answers)
+    await until(lambda: not any(one.lane.held_bytes for one in streams))

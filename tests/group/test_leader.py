@@ -181,3 +181,13 @@ async def test_an_invalid_member_is_refused(wrong: dict[str, Any]) -> None:
     member.MergeFrom(pb.GroupMember(**wrong))
     with pytest.raises(FsError, match="a member"):
         Leader().join(1, member=member)
+
+
+async def test_an_identity_leaves_places_in_a_group_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("keelfs.metaserver.data.cache_groups.MEMBERS_MAX", 100)
+    leader = Leader()
+    for number in range(1, 37):
+        leader.join(number)
+    with pytest.raises(FsError, match="others need the rest"):
+        leader.join(37)
+    leader.join(38, who="other")

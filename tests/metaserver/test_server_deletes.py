@@ -175,3 +175,13 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     queue.slices.clear()
     queue.pass_time(deletes, 1)
     assert deletes.refusal(1, state) is None
+
+
+def test_an_identity_cannot_claim_the_whole_queue(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.delete_leases.IDENTITY_CLAIMED_MAX", 4)
+    queue = Queue(*map(doomed, range(1, 10)), doomed(10, volume=2))
+    deletes = queue.deletes()
+    queue.pass_time(deletes, 30)
+    assert [len(deletes.claim(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]
+    assert numbers(deletes.claim(4, 2, 3, "greedy")) == [10]
+    assert numbers(deletes.claim(5, 1, 9, "other")) == [5, 6, 7, 8]

@@ -176,3 +176,21 @@ async def test_only_an_open_in_a_tree_that_is_being_removed_is_refused():
         assert not parts.sweeper.forbids(outside)
         room.set()
         await until(lambda: parts.inodes == 2)
+
+
+async def test_volumes_take_turns(monkeypatch):
+    monkeypatch.setattr(sweeper, "STEP", 2)
+    monkeypatch.setattr(sweeper, "TURN_STEPS", 2)
+    async with running(allowed=False) as parts:
+        bench, large = parts.bench, parts.bench.volume
+        await make_tree(parts, 20)
+        await remove(parts)
+        await bench.writes.call(ops.CreateVolume("small", '{"store":"file:///y"}', 0, 0, 0o755))
+        bench.volume = reads.volume_by_name(bench.store, "small")
+        session = await bench.open_session()
+        bench.writes.call_any = lambda op: bench.change(session, op)
+        await make_tree(parts, 1)
+        await remove(parts)
+        parts.sweeper.allow()
+        await until(lambda: parts.inodes == reads.statfs(bench.store, large.id).usage.inodes == 1)
+        assert [step.volume for step in parts.steps[:3]] == [large.id, large.id, bench.volume.id]

@@ -13,6 +13,7 @@ import re
 from itertools import chain
 from typing import Final
 
+from keelfs.base.shares import leaves_reserve, reserve_of
 from keelfs.core import codec, keys, numbers
 from keelfs.core.access.grant import DEPTH_MAX
 from keelfs.core.context import Context, load_for, load_volume
@@ -37,7 +38,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond DIRECTORY_MAX or VOLUME_MAX, and beyond a quota."""
+    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond a limit of `_require_room`, or a quota."""
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
@@ -50,15 +51,16 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.EEXIST, "the directory has a snapshot of that name; choose another name, or delete it")
     if not inode.nlink or (scope is not Scope.TASK and ctx.accounting.above(inode.ino)[-1] != root):
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
+    creator = _creator(txn, ctx, op, inode) if scope is Scope.USER else 0
     if scope is Scope.USER:
-        _require_room(txn, inode)
+        _require_room(txn, inode, creator)
     if scope is not Scope.TASK and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
     number = catalog.first_number(ctx.version) + _free_slot(txn, inode.volume)
     path = op.path if leads_to(txn, root, op.path) == inode.ino else b""
     times = ctx.wall_ns, ctx.entry_ns
-    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period)
+    one = Snapshot(number, inode.volume, inode.ino, op.name, scope, path, *times, op.period, creator=creator)
     arrivals = namespace.entries_of(txn, one, inode)
     above = ctx.accounting.above(inode.ino)[1:][-1 - DEPTH_MAX :] if scope is Scope.USER else []
     catalog.add(txn, one._replace(payers=tuple(map(keys.number_at, payers)), above=tuple(above)))
@@ -101,7 +103,7 @@ def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
     key = keys.schedule(op.volume if inode is None else inode.volume, op.ino)
     if any(keep):
         _require_no_entry(txn, op.ino)
-        txn.put(key, schedule.encode(keep))
+        txn.put(key, schedule.encode(keep, _caller(txn, ctx)))
     elif txn.get(key) is not None:
         txn.delete(key)
     return Result(inode=inode)
@@ -145,11 +147,26 @@ def _require_no_entry(txn: ReadTxn, ino: int) -> None:
         raise FsError(errno.EEXIST, "the directory has an entry .snapshots, which would hide its snapshots; rename it")
 
 
-def _require_room(txn: ReadTxn, inode: Inode) -> None:
+def _caller(txn: ReadTxn, ctx: Context) -> int:
+    value = txn.get(keys.session(ctx.session))
+    return catalog.creator_of(ctx.identity if value is None else codec.decode_session(ctx.session, value, 0).identity)
+
+
+def _creator(txn: ReadTxn, ctx: Context, op: CreateSnapshot, inode: Inode) -> int:
+    """Against whose share a new snapshot counts."""
+    value = txn.get(keys.schedule(inode.volume, inode.ino)) if op.period in schedule.Schedule._fields else None
+    return _caller(txn, ctx) if value is None else schedule.creator(value)
+
+
+def _require_room(txn: ReadTxn, inode: Inode, creator: int) -> None:
     _require_no_entry(txn, inode.ino)
     for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
         if catalog.head(txn, inode.volume, number).shown >= most:
             raise FsError(errno.EDQUOT, f"a {what} has at most {most} snapshots; delete one")
+    own = catalog.head(txn, inode.volume, creator).shown if creator else 0
+    if not leaves_reserve(own, VOLUME_MAX - catalog.head(txn, inode.volume, ANYWHERE).shown, reserve_of(VOLUME_MAX)):
+        why = f"this identity has {own} of the volume's {VOLUME_MAX} snapshots, and others need the rest"
+        raise FsError(errno.EDQUOT, f"{why}; delete one")
 
 
 def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes, ...]:

@@ -7,6 +7,7 @@ volume uses its slots in turn, so that a mount has long forgotten a deleted snap
 
 from __future__ import annotations
 
+import hashlib
 import json
 import struct
 from collections.abc import Iterator
@@ -47,7 +48,7 @@ class Snapshot(NamedTuple):
     """`path`: of the directory from the volume's root, with a leading "/", when the snapshot was created; empty if unknown.
     `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or empty. `holds`:
     names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`: the
-    directories above it then, as deep as grants reach."""
+    directories above it then, as deep as grants reach. `creator`: see `creator_of`."""
 
     number: int
     volume: int
@@ -62,6 +63,7 @@ class Snapshot(NamedTuple):
     payers: tuple[int, ...] = ()
     was_mounted: bool = False  # a session has had its root in it
     above: tuple[int, ...] = ()
+    creator: int = 0
 
     @property
     def version(self) -> int:
@@ -99,6 +101,13 @@ def marks(inode: Inode) -> int:
     return inode.flags if inode.is_dir or inode.flags & TRASHED else inode.flags & ~NODUMP
 
 
+def creator_of(identity: str) -> int:
+    """The number that stands for an identity and its tokens in place of a directory, so that a head counts their snapshots.
+    No live inode has it. 0 if there is no identity."""
+    name = identity.partition("/")[0].encode()
+    return 1 << 63 | int.from_bytes(hashlib.blake2b(name, digest_size=7).digest()) if name else 0
+
+
 def slot_of(number: int) -> int:
     return number & (1 << SLOT_BITS) - 1
 
@@ -120,7 +129,7 @@ def encode(one: Snapshot) -> bytes:
 def decode(value: bytes) -> Snapshot:
     try:
         one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
-        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, *one.payers, *one.above)
+        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, one.creator, *one.payers, *one.above)
         texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
@@ -259,8 +268,10 @@ def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
-    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, and the whole volume's."""
-    return (one.directory, one.scope), (ANYWHERE, 0)
+    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and its
+    creator's."""
+    usual = (one.directory, one.scope), (ANYWHERE, 0)
+    return (*usual, (one.creator, 0)) if one.creator else usual
 
 
 def _store_head(txn: WriteTxn, volume: int, directory: int, scope: int, changed: Head) -> None:

@@ -14,7 +14,7 @@ KEPT_MAX: Final = 1000
 #: The period of the undo snapshots of a restore, and how their names begin. They expire, and clients may create them.
 UNDO: Final = "before-restore"
 
-_VALUE: Final = struct.Struct(">BHHH")
+_VALUE: Final = struct.Struct(">BHHHQ")
 
 
 class Schedule(NamedTuple):
@@ -25,14 +25,23 @@ class Schedule(NamedTuple):
     weekly: int = 0
 
 
-def encode(one: Schedule) -> bytes:
-    return _VALUE.pack(codec.VERSION, *one)
+def encode(one: Schedule, creator: int) -> bytes:
+    return _VALUE.pack(codec.VERSION, *one, creator)
 
 
 def decode(value: bytes) -> Schedule:
+    return Schedule._make(_fields(value)[1:-1])
+
+
+def creator(value: bytes) -> int:
+    """Who has set the schedule (catalog.creator_of). Its snapshots count as theirs."""
+    return _fields(value)[-1]
+
+
+def _fields(value: bytes) -> tuple[int, ...]:
     if len(value) != _VALUE.size or value[0] != codec.VERSION:
         raise CorruptState("not a schedule of snapshots")
-    return Schedule._make(_VALUE.unpack(value)[1:])
+    return _VALUE.unpack(value)
 
 
 def of_directory(txn: ReadTxn, volume: int, directory: int) -> Schedule:
