@@ -17,7 +17,20 @@ from functools import partial
 from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.core import machine
-from keelfs.core.entry import Clone, CommitSlices, CompactChunk, CreateFiles, Item, LeaseIds, MkDir, Op, Repack, Result, SetLock
+from keelfs.core.entry import (
+    ROOT,
+    Clone,
+    CommitSlices,
+    CompactChunk,
+    CreateFiles,
+    Item,
+    LeaseIds,
+    MkDir,
+    Op,
+    Repack,
+    Result,
+    SetLock,
+)
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.metaserver.access.guard import Forbidden
@@ -25,7 +38,7 @@ from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.limits.walks import seconds_of
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
-from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_S
+from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_GROUPS, UNIT_S
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.serving import read_only
@@ -267,6 +280,7 @@ class Requests:
             weight += int(seconds_of(self._txn, op) / UNIT_S)
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
+            weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
         share.writes += weight
         stream.lane.throttle.changes += weight > 0
         share.debt_s += weight * UNIT_S

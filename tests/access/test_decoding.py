@@ -27,6 +27,7 @@ from keelfs.core.ops import create_files, repack, repair
 from keelfs.csi import serving as csi_serving
 from keelfs.csi.sidecar import webhook
 from keelfs.metaserver.admin import trash_admin
+from keelfs.metaserver.limits.weights import UNIT_BYTES
 from keelfs.metaserver.proxy import link
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, decoding, link_pb2, peer_pb2, raft_pb2
@@ -243,6 +244,14 @@ async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) ->
             peak = max(peak, allocated() - before)
     assert set(answers) == {errno.EROFS}
     assert peak < 48 << 20
+
+
+async def test_the_groups_of_a_change_count_towards_its_weight(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer, leader, weights = await site.mounted("writer"), site.server.leader_state, list[int]()
+    share, submit = leader.sessions.get(peer.attached.session).stream.lane.share, leader.writes.submit
+    monkeypatch.setattr(leader.writes, "submit", lambda *given: (weights.append(share.writes), submit(*given)))
+    await peer.create(b"f", cred=pb.Cred(enforce=True, groups=[1000] * wire.GROUPS_MAX))
+    assert max(weights) * UNIT_BYTES > 32 * wire.GROUPS_MAX
 
 
 async def test_the_admin_port_counts_fields_and_inflates_nothing(site: Site) -> None:

@@ -487,3 +487,16 @@ async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeyp
         await until(lambda: not any(one() for one in streams), "the end of both streams")
     finally:
         gc.enable()
+
+
+async def test_a_long_frame_is_passed_on_in_parts_and_in_order(cluster: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    mount, parts, pass_on = await cluster.mount(cluster.followers[0]), list[int](), proxied_session.ProxiedSession.pass_on
+    monkeypatch.setattr(
+        proxied_session.ProxiedSession, "pass_on", lambda *given: (parts.append(len(given[2])), pass_on(*given))[1]
+    )
+    ino = ino_of(await mount.create(b"long"))
+    changes = [pb.SetXattr(ino=ino, name=b"user.a", value=bytes([at]) * 30_000) for at in range(5)]
+    answers = await mount.ask([pb.Request(seq=mount.seq + 1 + at, setxattr=one) for at, one in enumerate(changes)])
+    assert [count for count in parts if count][-3:] == [2, 2, 1]
+    assert not any(one.errno for one in answers)
+    assert (await mount.read(getxattr=pb.GetXattr(ino=ino, name=b"user.a"))).data == changes[-1].value
