@@ -33,6 +33,7 @@ from keelfs.core.entry import (
 )
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.lock.locks import F_UNLCK
+from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.guard import Forbidden
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.access.subtree import Subtree
@@ -266,7 +267,7 @@ class Requests:
             item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after)
             if read_only.may_concern(op) and self._answers_read_only(session, stream, request, op):
                 return
-            self._require_within_limits(stream, item)
+            self._require_within_limits(session, stream, item)
             if stream.guard is not None:
                 self._begin_growth(session, stream.guard.subtree, request, kind)
         except FsError as error:
@@ -315,7 +316,7 @@ class Requests:
             if not self._writes.is_again(session.id, request.seq):
                 raise
 
-    def _require_within_limits(self, stream: Stream, item: Item) -> None:
+    def _require_within_limits(self, session: LiveSession, stream: Stream, item: Item) -> None:
         """Raise FsError when the session has reached its limit of open files, locks, numbers or undeleted slices, unless the
         operation was done already."""
         op, refusal = item.op, None
@@ -326,7 +327,8 @@ class Requests:
         elif type(op) is LeaseIds:
             refusal = stream.budget.take_numbers(op.count)
         elif type(op) in _ADD_SLICES and not item.at_ns:
-            refusal = self._queries.deletes.refusal(stream.volume, self._queries.txn)
+            slices = len(op.slices) if type(op) is CommitSlices else len(op.files) if type(op) is CreateFiles else 1
+            refusal = self._queries.deletes.refusal(stream.volume, self._queries.txn, name_of(session.identity), slices)
         if refusal is not None and not self._writes.is_again(item.session, item.seq):
             raise refusal
 

@@ -10,6 +10,8 @@ log reached which steady time, and hands out nothing in the first `delay_s` of a
 
 The queue is state that no quota counts. So each announcement also surveys a part of it. A volume with a capacity takes no new
 data while its clients leave too many slices in the queue, and the slices of one volume cannot hide those of another.
+Even then, each identity may add a reserve of slices, and one more for each that it deletes. So one that deletes nothing is
+refused, and the others go on.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
+from keelfs.base.shares import RESERVE_MAX
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
@@ -87,6 +90,7 @@ class Deletes:
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
         self._counted: Counter[int] = Counter()  # in the one before
         self._starts: dict[int, int] = {}  # by volume: claims look after this slice, if the queue is long
+        self._owed: dict[int, Counter[str]] = {}  # by volume, while it has too many: the slices added less those deleted
 
     @property
     def claimed(self) -> int:
@@ -117,7 +121,8 @@ class Deletes:
         """Drop the claims on deleted slices."""
         assert isinstance(item.op, ops.FinishDeletes)
         for slice_ in item.op.slices:
-            self._claims.pop(slice_, None)
+            if (claim := self._claims.pop(slice_, None)) is not None and claim.owner[1] in self._owed:
+                self._owed[claim.owner[1]][claim.owner[0]] -= 1
 
     def drop_session(self, session: LiveSession) -> None:
         """Release the session's claims."""
@@ -140,15 +145,17 @@ class Deletes:
             if chosen.stream is not None:
                 chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, CLAIM_LIMIT))))
 
-    def refusal(self, volume: int, txn: ReadTxn) -> FsError | None:
-        """The error for new data, if the volume's clients have left too many slices in the queue."""
+    def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
+        """The error for so many new slices of the identity `name`, if the volume's clients have left too many in the queue."""
         undeleted = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
         capacity = statfs(txn, volume).settings.capacity_bytes if undeleted > UNDELETED_FREE else 0
-        if capacity and undeleted > UNDELETED_FREE + capacity // UNIT:
-            return FsError(
-                errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects"
-            )
-        return None
+        if not capacity or undeleted <= UNDELETED_FREE + capacity // UNIT:
+            self._owed.pop(volume, None)
+            return None
+        if name and (owed := self._owed.setdefault(volume, Counter()))[name] < RESERVE_MAX:
+            owed[name] += slices
+            return None
+        return FsError(errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects")
 
     def _survey(self) -> Counter[int]:
         """Look at the next part of the queue. Returns how many of its slices may be claimed, by volume."""

@@ -12,19 +12,22 @@ from unittest.mock import Mock
 
 import pytest
 
+from keelfs.core import entry as ops
 from keelfs.core import invariants
 from keelfs.core.ops import snapshot
+from keelfs.core.reads import Doomed
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.background import schedules
 from keelfs.metaserver.serving import cold_requests, requests
+from keelfs.metaserver.session import delete_leases
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED
 from keelfs.metaserver.store import prefetcher
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
 from tests.access.granted import Site, secured
-from tests.access.samples import mkdir
-from tests.metaserver.stream_peer import Peer
+from tests.access.samples import mkdir, write
+from tests.metaserver.stream_peer import Peer, ino_of
 
 
 @pytest.fixture
@@ -96,3 +99,28 @@ async def test_more_streams_get_no_more_turns_at_the_disk(tmp_path: Path, monkey
         asked.append((Mock(**{"lane.share": "modest"}), b"M"))
         await asyncio.gather(*[cold.prefetch(stream, [name] * 2) for stream, name in asked])
     assert b"".join(order) == b"aaMbMcdbcd"
+
+
+async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(delete_leases, "RESERVE_MAX", 1)
+    monkeypatch.setattr(delete_leases, "IDENTITY_CLAIMED_MAX", 2)
+    greedy, modest = await tenants(site)
+    volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
+    await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
+    queue = [Doomed(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
+    monkeypatch.setattr(deletes, "_doomed", lambda after: (one for one in queue if one.slice > after))
+    for _ in range(10):
+        deletes.announce(())
+
+    async def writes(peer: Peer) -> int:
+        number = (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+        ino = ino_of(await peer.create(b"%d" % number))
+        return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
+
+    assert [await writes(greedy), await writes(greedy)] == [0, errno.ENOSPC]
+    assert len((await greedy.read(claim_deletes={})).doomed) == 2
+    for _ in range(3):
+        assert not await writes(modest)
+        claimed = (await modest.read(claim_deletes=pb.ClaimDeletes(limit=1))).doomed
+        assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[claimed[0].slice]))).errno
+    assert await writes(greedy) == errno.ENOSPC
