@@ -68,8 +68,8 @@ FIELDS: Final[dict[str, Fields]] = {
     "repack": Fields(),  # has a list of inodes
     "create_files": Fields(parents=("parent",), batch="files"),
 }
-#: Changes of inodes that only the service can make.
-REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Changes of inodes that only the service can make. A copy has no data that a mount could set aside if it came late.
+REMOTE: Final = frozenset(("clone", "copy_range", "compact_chunk", "repack"))
 #: Requests that make an inode.
 CREATING: Final = frozenset(("create", "mkdir", "mknod", "symlink", "tmpfile"))
 #: Changes that name an inode and leave it as it is.

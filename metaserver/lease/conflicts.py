@@ -113,4 +113,4 @@ class Conflicts:
 def _needs_contents(request: meta_pb2.Request, kind: str, message: Any) -> bool:
     if kind == "commit_slices":
         return not message.append or request.seen <= footprint.NOTHING_SEEN
-    return kind in ("fallocate", "copy_range") or (kind == "setattr" and bool(message.valid & _CONTENTS))
+    return kind == "fallocate" or (kind == "setattr" and bool(message.valid & _CONTENTS))

@@ -22,6 +22,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.operations import FATTR_MODE
+from keelfs.core import reads
 from keelfs.core.entry import RENAME_EXCHANGE
 from keelfs.metaserver.session import dormant
 from keelfs.objects.object_store import ObjectMissing
@@ -200,20 +201,40 @@ async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(
     assert await set_aside(both) == {"d/f": MINE}
 
 
-@pytest.mark.parametrize("how", ["small copy", "large write"])
-async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene, how: str) -> None:
-    """A copy has no data of its own that could be set aside, so its close must not succeed before the service has it."""
-    fs, source = both.one.fs, await both.one.ino("d/f")
+async def copy(mount: Mount, path: str, target: str) -> None:
+    """As `cp` does."""
+    fs, source = mount.fs, await mount.ino(path)
+    reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
+    attr, opened = await answer(fs.io.create(*await mount.place(target), 0o644, 0, os.O_WRONLY, USER))
+    await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, 1 << 30, USER)
+    await close(fs, attr.ino, opened.fh)
+    await close(fs, source, reading.fh)
+
+
+@pytest.mark.parametrize("theirs", ["rewrite", "truncate", "remove"])
+async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, theirs: str) -> None:
     async with both.away():
-        reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
-        if how == "small copy":
-            attr, opened = await answer(fs.io.create(*await both.one.place("d/copy"), 0o644, 0, os.O_WRONLY, USER))
-            ino = attr.ino
-            await fs.io.copy_range(source, reading.fh, 0, ino, opened.fh, 0, len(OLD), USER)
-        else:
-            ino, opened = source, await answer(fs.io.open(source, os.O_WRONLY, USER))
-            await write(fs, ino, opened.fh, 0, MINE * 200)
-            await both.one.data.store()
+        await copy(both.one, "d/f", "e/copy")
+        async with meanwhile(both):
+            await (both.two.unlink("d/f") if theirs == "remove" else both.two.write("d/f", THEIRS * (theirs == "rewrite")))
+    await both.one.sync()
+    assert await both.two.read("e/copy") == OLD
+
+
+async def test_a_large_copy_shares_its_data_and_returns_when_the_service_has_it(both: Scene) -> None:
+    await both.one.write("d/large", OLD * 200)
+    await copy(both.one, "d/large", "e/copy")
+    state, root = both.harness.server.store, both.one.fs.root
+    source, target = (reads.read_slices(state, reads.resolve(state, root, path).ino, 0, 1) for path in (b"d/large", b"e/copy"))
+    assert source.chunks == target.chunks != {}
+
+
+async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
+    fs, ino = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+        await write(fs, ino, opened.fh, 0, MINE * 200)
+        await both.one.data.store()
         closing = asyncio.ensure_future(close(fs, ino, opened.fh))
         async with meanwhile(both):
             await both.two.write("d/f", THEIRS)

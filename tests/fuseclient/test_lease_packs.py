@@ -72,7 +72,7 @@ async def test_the_service_has_a_large_file_when_its_close_returns(both: Scene, 
         await write(fs, attr.ino, opened.fh, 0, large)
     if how == "committed before the close":
         await both.one.data.store()
-    assert b"large" not in both.at_server("d")
+    assert (b"large" in both.at_server("d")) == (how == "copied")
     await close(fs, attr.ino, opened.fh)
     assert reads.resolve(both.harness.server.store, fs.root, b"d/large").size == len(large)
 

@@ -31,8 +31,7 @@ class Piece(NamedTuple):
 @dataclass(slots=True)
 class Draft:
     """`attr` has the size, owner and mode. `pieces` are sorted and disjoint; gaps are holes. `why`: the volume's refusal.
-    `lacks_base`: what the file had before is not known. `is_torn`: some pieces could not be read. `has_source`: some were
-    copied from another file."""
+    `lacks_base`: what the file had before is not known. `is_torn`: some pieces could not be read."""
 
     attr: Attr
     why: str
@@ -40,7 +39,6 @@ class Draft:
     pieces: list[Piece] = field(default_factory=list)
     lacks_base: bool = False
     is_torn: bool = False
-    has_source: bool = False
 
     def between(self, start: int, end: int, shift: int = 0) -> list[Piece]:
         return [one.within(start, end, shift) for one in self.pieces[self._span(start, end)]]
@@ -87,8 +85,6 @@ class Draft:
         own = sum(one.end - one.start for one in self.pieces if one.is_own)
         if self.is_torn or (self.lacks_base and own < self.size):
             return f"{self.why}; the copy is incomplete, and has zeros for the bytes that could not be read"
-        if self.has_source:
-            return f"{self.why}; the file was copied from another one, and has what that contains now"
         if not all(one.is_own for one in self.pieces):
             return f"{self.why}; the copy has the refused writes over the file's current contents"
         return self.why

@@ -8,9 +8,7 @@
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
 - Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
-  file then survives the mount. So does the flush of a large copy, or of one beside its source (`cp f f.bak`): until the
-  service has a copy, another mount's write to the source destroys it. Waiting for every copy would slow `cp -r`.
-  The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
+  file then survives the mount. The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
@@ -31,6 +29,7 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import (
     Attr,
     data_version_of,
@@ -60,7 +59,6 @@ _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to exe
 _FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
 _DOUBTED_MAX: Final = 1000
 _REFRESHES_MAX: Final = 3  # of one read; the file may change all the time
-_SMALL_BYTES: Final = 1 << 20  # the largest file whose commit can carry its data
 _SYSTEM: Final = Caller(0, 0, 0)
 
 
@@ -637,19 +635,27 @@ class FileIo:
     async def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
     ) -> int:
-        """Store the dirty data of both files first: the copy shares slices, so they must exist."""
+        """Share a range's slices with another file. The dirty data of both files is stored first, so that the slices exist.
+
+        Only the service shares slices: a journal may arrive after another mount has changed the source. Between small leased
+        files, the mount copies the bytes instead, so that it need not wait for the service."""
         source, target = await self._current(ino, fh), await self._current(ino2, fh2)
         if source is not target:
             await self._flush(source)
         killing = not keeps_set_id(caller)
-        change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
-        async with target.exclusive:
-            attr, response = await self._change_range(target, offset2, pb.Request(copy_range=change))
-        if response.count:
-            target.copied |= size_of(attr) > _SMALL_BYTES or attr.fields.parent == source.attr.fields.parent
+        count = min(length, source.data.size - offset) if source is not target and self._meta.is_leased(ino) else 0
+        if 0 < count <= self._meta.write_back_bytes(ino2) - offset2:
+            data = memoryview(b"".join(await _contents(source, offset, count)))
+            count = await result_of(self.write(ino2, fh2, offset2, data, killing))
+            await self._flush(target)
+        else:
+            change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
+            async with target.exclusive:
+                count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].count
+        if count:
             self._times.note_unasked_if_due(ino)
         await self.visible(ino2)
-        return response.count
+        return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
         """Like `_change`. If the chunk at `offset` has too many extents, compact it and try again."""

@@ -46,7 +46,6 @@ class OpenFile:
     unread: bool = False  # the next read counts for the access time
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
-    copied: bool = False  # copy_range has made it large, or a copy of a file beside it
     losses: int = 0  # how often writes could not be stored
     suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
@@ -69,7 +68,7 @@ class OpenFile:
     @property
     def is_bulky(self) -> bool:
         """Whether `close` waits for the metadata service even under a lease."""
-        return self.copied or (self.used is not None and self.used.has_uploads)
+        return self.used is not None and self.used.has_uploads
 
     @property
     def exclusive(self) -> asyncio.Lock:

@@ -177,11 +177,6 @@ class SetAsideFiles:
             draft.lacks_base = True
         return draft
 
-    async def draft_of(self, ino: int) -> Draft:
-        """A draft with all that the volume has of a file. Raises FsError."""
-        attr = Attr((await self.ask(getattr=pb.GetAttr(ino=ino))).attr)
-        return await self.draft(attr, "", attr.fields.size)
-
     def commit(self, draft: Draft, commit: pb.CommitSlices) -> None:
         """Write a commit over a draft."""
         for new in commit.slices:

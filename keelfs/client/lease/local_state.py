@@ -28,7 +28,6 @@ from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Inode, Settings
 from keelfs.core.ops import (
     commit_slices,
-    copy_range,
     create,
     fallocate,
     link,
@@ -75,7 +74,6 @@ _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
     entry.RemoveXattr: xattr.remove_xattr,
     entry.SetFlags: set_flags.apply,
     entry.Fallocate: fallocate.apply,
-    entry.CopyRange: copy_range.apply,
     entry.NoteReads: note_reads.apply,
 }
 

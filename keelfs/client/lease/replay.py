@@ -35,7 +35,7 @@ TRIES: Final = 1200
 _MAKING: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
 _NAMING: Final = _MAKING | {"link", "rename"}
 _REMOVING: Final = frozenset(("unlink", "rmdir"))
-_WRITING: Final = frozenset(("commit_slices", "fallocate", "copy_range"))
+_WRITING: Final = frozenset(("commit_slices", "fallocate"))
 
 _log = get_logger(__name__)
 
@@ -245,12 +245,11 @@ class Replay:
 
     async def _alter(self, request: pb.Request, kind: str, attr: Attr) -> None:
         copy = self._copies.get(attr.ino)
-        source = self._copies.get(request.copy_range.ino) if kind == "copy_range" else None
         first = self._give_pack_an_owner(request.commit_slices) if kind == "commit_slices" else None
         if copy is not None:
             draft = copy.draft
         else:
-            error = FsError(errno.EIO, source.draft.why) if source is not None else await self._try(request)
+            error = await self._try(request)
             if error is None:
                 return
             if kind not in _WRITING and not (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE):
@@ -261,7 +260,7 @@ class Replay:
             draft = await self._copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
         if first is not None:
             self._ownerless[first.slice] = first.digests
-        await self._write(draft, request, kind, source)
+        self._write(draft, request, kind)
         draft.attr = attr
         draft.resize(attr.fields.size)
 
@@ -280,7 +279,7 @@ class Replay:
         self._copies[attr.ino] = _Copy(draft, file)
         return draft
 
-    async def _write(self, draft: Draft, request: pb.Request, kind: str, source: _Copy | None) -> None:
+    def _write(self, draft: Draft, request: pb.Request, kind: str) -> None:
         if kind == "commit_slices":
             self._aside_files.commit(draft, request.commit_slices)
         elif kind == "fallocate":
@@ -291,17 +290,6 @@ class Replay:
                 draft.shift(start, length)
             elif mode & (PUNCH_HOLE | ZERO_RANGE):
                 draft.put(start, start + length)
-        elif kind == "copy_range":
-            op = request.copy_range
-            try:
-                origin = source.draft if source is not None else await self._aside_files.draft_of(op.ino)
-            except FsError:
-                draft.is_torn = True
-                return
-            length = max(min(op.length, origin.size - op.offset), 0)
-            draft.put(op.offset2, op.offset2 + length, origin.between(op.offset, op.offset + length, op.offset2 - op.offset))
-            draft.is_torn |= origin.lacks_base
-            draft.has_source = True
 
     # --- the end ---
 
