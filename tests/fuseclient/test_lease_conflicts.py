@@ -21,9 +21,10 @@ from test_filesystem_names import answer
 from keelfs.base.errors import FsError
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.data.volume_store import VolumeStore
-from keelfs.client.operations import FATTR_MODE
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
 from keelfs.core import reads
 from keelfs.core.entry import RENAME_EXCHANGE
+from keelfs.core.inode import acl
 from keelfs.metaserver.session import dormant
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
@@ -160,8 +161,65 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
             await both.two.unlink("d/f")
             await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
-    private = (await both.two.find(both.one.aside_files.listed.named[0].place.split("/")[2])).fields
-    assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
+    places = {path: (await both.two.find(place.split("/")[2])).fields for path, place in both.one.aside_files.listed.named}
+    found = {path: (stat.S_IMODE(one.mode), one.uid) for path, one in places.items()}
+    assert found == {"d/f": (0o700, os.geteuid()), "d/new": (0o700, USER.uid)}, "an owner may have had no way to the file"
+
+
+async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
+    cred, names = pb.Cred(uid=uid, gid=gid, enforce=True), path.split("/")
+    try:
+        for end in range(1, len(names) + 1):
+            ino, mask = await mount.ino("/".join(names[:end])), os.R_OK if end == len(names) else os.X_OK
+            await mount.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred)))
+    except FsError as error:
+        if error.errno != errno.EACCES:
+            raise
+        return False
+    return True
+
+
+@pytest.mark.parametrize("barrier", ["ACL", "default ACL", "setgid", "chmod", "chown", "move"])
+async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barrier: str) -> None:
+    one, two, path, stranger = both.one, both.two, "d/f", (2000, 2000)
+
+    async def set_acl(path: str, name: bytes, uid: int) -> None:
+        entries = [(acl.USER_OBJ, 7), (acl.USER, 7, uid), (acl.GROUP_OBJ, 0), (acl.MASK, 7), (acl.OTHER, 0)]
+        value = acl.encode(tuple(acl.AclEntry(*entry) for entry in entries))
+        await one.meta.change(pb.Request(setxattr={"ino": await one.ino(path), "name": name, "value": value}))
+
+    async def chown(mount: Mount, path: str, uid: int, gid: int) -> None:
+        change = {"ino": await mount.ino(path), "valid": FATTR_UID | FATTR_GID, "uid": uid, "gid": gid}
+        await mount.meta.change(pb.Request(setattr=change))
+
+    await chmod(one, "d/f", 0o644 if barrier == "chmod" else 0o640)
+    if barrier == "ACL":
+        await set_acl("d/f", acl.ACCESS, 3000)
+        stranger = (2000, USER.gid)
+    elif barrier == "default ACL":
+        await set_acl("d", acl.DEFAULT, 2000)
+    elif barrier == "setgid":
+        await chown(one, "d", USER.uid, 2000)
+        await chmod(one, "d", 0o2755)
+    elif barrier in ("chown", "move"):
+        stranger = (USER.uid, 2000)
+    await one.sync()
+    async with both.away():
+        await one.write("d/f", b"mine", 0)
+        async with meanwhile(both):
+            await two.write("d/f", THEIRS)
+            if barrier == "chmod":
+                await chmod(two, "d/f", 0o600)
+            elif barrier == "chown":
+                await chown(two, "d/f", 3000, 3000)
+            elif barrier == "move":
+                await two.mkdir("closed")
+                await chmod(two, "closed", 0o700)
+                await chown(two, "closed", 3000, 3000)
+                await two.rename("d/f", path := "closed/f")
+    assert await set_aside(both) == {"d/f": b"mine" + THEIRS[4:]}
+    assert not await may_read(two, path, *stranger)
+    assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
 
 
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,12 +80,17 @@ class Draft:
             yield start, bytes(block)
 
     @property
+    def is_own(self) -> bool:
+        """Whether this mount has written all of it."""
+        return all(one.is_own for one in self.pieces)
+
+    @property
     def reason(self) -> str:
         """`why`, and in what the copy differs from the file that its program wrote."""
         own = sum(one.end - one.start for one in self.pieces if one.is_own)
         if self.is_torn or (self.lacks_base and own < self.size):
             return f"{self.why}; the copy is incomplete, and has zeros for the bytes that could not be read"
-        if not all(one.is_own for one in self.pieces):
+        if not self.is_own:
             return f"{self.why}; the copy has the refused writes over the file's current contents"
         return self.why
 

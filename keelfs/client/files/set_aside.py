@@ -3,6 +3,9 @@
 A copy goes to the first place that takes it: beside the file, a private directory at the mount's root, a private directory
 on this machine. The plain data of an encrypted volume never goes to a disk.
 
+Nobody may read a copy who could not read the file. But its ACL, its mode and the directories above it may have changed, or be
+gone. So a copy is closed to everybody except its owner, and only the mount's own user can enter the private directories.
+
 Requests go straight to the session. They must not wait for the journal, which waits for the copy.
 """
 
@@ -12,7 +15,6 @@ import asyncio
 import contextlib
 import os
 import secrets
-import stat
 import tempfile
 from collections import deque
 from collections.abc import Mapping
@@ -98,7 +100,7 @@ class SetAsideFiles:
         self._block_bytes = meta.settings.block_bytes
         self._private: dict[int, Name] = {}  # the directories that `private_directory` has made
         self._of_user: dict[int, int] = {}
-        self._local: dict[tuple[Path, int], Path] = {}
+        self._local: dict[Path, Path] = {}
 
     # --- names ---
 
@@ -142,17 +144,17 @@ class SetAsideFiles:
     def place(self, name: Name, names: Mapping[int, Name]) -> str:
         return f"{self._top}/{self.path(name, names)}"
 
-    async def private_directory(self, attr: Attr) -> int:
-        """A directory at the mount's root for the files of this owner. Only the owner may enter it, because the file's own
-        directory may have been what protected it. Raises FsError."""
-        uid = attr.fields.uid
+    async def private_directory(self, user: pb.Cred) -> int:
+        """A directory at the mount's root that only this user may enter, because a file's own directory may have been what
+        protected it. Raises FsError."""
+        uid = user.uid
         if uid in self._of_user:
             with contextlib.suppress(FsError):
                 request = pb.Lookup(parent=self.meta.root, name=self._private[self._of_user[uid]][1])
                 if Attr((await self.ask(lookup=request)).attr).ino == self._of_user[uid]:
                     return self._of_user[uid]
         name = b"set-aside-%d-%b" % (uid, secrets.token_hex(4).encode())
-        made = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=_owner(attr)))
+        made = await self._change(mkdir=pb.MkDir(parent=self.meta.root, name=name, mode=0o700, cred=user))
         ino = self._of_user[uid] = Attr(made.attr).ino
         if made.HasField("lease"):
             self.meta.sender.send_frame(pb.ClientFrame(returned=[ino]))
@@ -212,14 +214,15 @@ class SetAsideFiles:
             draft.put(piece.start, piece.end, [piece])
             draft.size = max(draft.size, piece.end)
         path, aside = self.path(name, wanted), name_aside(name[1])
-        for is_beside in (True, False):
+        own_user = pb.Cred(uid=os.geteuid(), gid=os.getegid())
+        for is_beside in (True, False) if await self._may_go_beside(draft) else (False,):
             with contextlib.suppress(FsError):
-                parent = name[0] if is_beside else await self.private_directory(draft.attr)
+                parent = name[0] if is_beside else await self.private_directory(own_user)
                 await self._to_volume(draft, (parent, aside))
                 self.listed.add(path, self.place((parent, aside), real), draft.reason)
                 return
         problem = ""
-        for base in self._local_bases(draft.attr.fields.uid):
+        for base in self._local_bases():
             try:
                 self.listed.add(path, await self._to_disk(draft, base, aside), draft.reason)
                 return
@@ -227,6 +230,15 @@ class SetAsideFiles:
                 problem = str(error)
         self.listed.count += 1
         _log.error("a file is lost: neither the volume nor this machine takes it", path=path, why=draft.why, here=problem)
+
+    async def _may_go_beside(self, draft: Draft) -> bool:
+        """False if another mount has given the file away, or has moved it and the copy has bytes from the new place."""
+        known = draft.attr.fields
+        try:
+            now = Attr((await self.ask(getattr=pb.GetAttr(ino=known.ino))).attr).fields
+        except FsError:
+            return draft.is_own
+        return now.uid == known.uid and (now.parent == known.parent or draft.is_own)
 
     async def _to_volume(self, draft: Draft, name: Name) -> None:
         """The copy gets its name when it is complete."""
@@ -237,7 +249,7 @@ class SetAsideFiles:
                 await self._store(ino, offset, block)
             valid, mtime_ns = FATTR_SIZE | FATTR_MODE | FATTR_MTIME, fields.mtime_s * NS + fields.mtime_nsec
             mtime_ns = max(min(mtime_ns, 2**63 - 1), -(2**63))
-            last = pb.SetAttr(ino=ino, valid=valid, size=draft.size, mode=fields.mode & 0o777, mtime_ns=mtime_ns, cred=owner)
+            last = pb.SetAttr(ino=ino, valid=valid, size=draft.size, mode=fields.mode & 0o700, mtime_ns=mtime_ns, cred=owner)
             await self._change(setattr=last)
             await self._change(link=pb.Link(ino=ino, parent=name[0], name=name[1], cred=owner))
         finally:
@@ -252,16 +264,15 @@ class SetAsideFiles:
         finally:
             self.meta.slice_ids.settled(number)
 
-    def _local_bases(self, uid: int) -> list[Path]:
+    def _local_bases(self) -> list[Path]:
         if self._data.codec.is_encrypted:
             return [_MEMORY]
         own = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")) / "keelfs"
-        bases = [_SHARED, own] if os.geteuid() == 0 and uid else [own, _SHARED]  # the owner cannot enter root's home
-        return [one for one in (*bases, _MEMORY) if one.is_absolute() and not one.is_relative_to(self.listed.top)]
+        return [one for one in (own, _SHARED, _MEMORY) if one.is_absolute() and not one.is_relative_to(self.listed.top)]
 
     async def _to_disk(self, draft: Draft, base: Path, name: bytes) -> str:
         fields, run = draft.attr.fields, asyncio.to_thread
-        directory = await run(self._local_directory, base, fields.uid)
+        directory = await run(self._local_directory, base)
         target = directory / os.fsdecode(name)
         fd = await run(os.open, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
@@ -272,25 +283,19 @@ class SetAsideFiles:
                 await run(copy.truncate, draft.size)
                 with contextlib.suppress(OSError):
                     os.fchown(fd, fields.uid, fields.gid)
-                os.fchmod(fd, stat.S_IMODE(fields.mode) & 0o777)
+                os.fchmod(fd, fields.mode & 0o700)
                 await run(os.fsync, fd)
         except OSError:
             await run(partial(target.unlink, missing_ok=True))
             raise
         return str(target)
 
-    def _local_directory(self, base: Path, uid: int) -> Path:
-        """Its owner could replace it with a link, so it stays this process's. Another owner may only pass through it, and
-        the random name of the inner directory keeps everybody else out."""
+    def _local_directory(self, base: Path) -> Path:
+        """A directory that only this process's user may enter."""
         base.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = self._local.get((base, uid))
-        if found is None or not found.is_dir() or found.parent.lstat().st_uid != os.geteuid():
-            outer = Path(tempfile.mkdtemp(prefix="keelfs-set-aside-", dir=base))
-            found = self._local[base, uid] = outer / secrets.token_hex(16)
-            found.mkdir(mode=0o700)
-            if os.geteuid() == 0 and uid:
-                found.chmod(0o711)
-                outer.chmod(0o711)
+        found = self._local.get(base)
+        if found is None or not found.is_dir() or found.lstat().st_uid != os.geteuid():
+            found = self._local[base] = Path(tempfile.mkdtemp(prefix="keelfs-set-aside-", dir=base))
         return found
 
     def ask(self, **operation: object) -> asyncio.Future[pb.Response]:

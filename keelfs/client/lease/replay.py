@@ -218,7 +218,8 @@ class Replay:
         error = await self._try(request)
         if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in _MAKING:
             try:
-                parent = message.parent = await self._aside_files.private_directory(attr)
+                creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid)  # who could enter the directory that is meant
+                parent = message.parent = await self._aside_files.private_directory(creator)
             except FsError:
                 return None
             error = await self._try(request)
