@@ -54,7 +54,7 @@ _LONG: Final = 0x20
 _COUNTER: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
-_ACKED: Final = struct.Struct(">BQIIQ")
+_ACKED: Final = struct.Struct(">BQIIQQ")
 _DOOMED: Final = struct.Struct(">BIIq")
 _LEDGER: Final = struct.Struct(">BQQQQI")
 #: For a volume with features switched off: their bits.
@@ -88,12 +88,14 @@ class Doomed(NamedTuple):
 class Acked(NamedTuple):
     """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
     `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect;
-    while the session is being deleted, that of the last deleted result."""
+    while the session is being deleted, that of the last deleted result. `leased_until`: the version of the last such change
+    that was not late. Until then, no other session had changed what the leases of its journal cover."""
 
     seq: int
     volume: int
     dormant: int = 0
     journaled: int = 0
+    leased_until: int = 0
 
 
 class Ledger(NamedTuple):
@@ -356,8 +358,8 @@ def decode_backlog(value: bytes) -> tuple[int, bool]:
     return after, bool(again)
 
 
-def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) -> bytes:
-    return _ACKED.pack(VERSION, seq, volume, dormant, journaled)
+def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0, leased_until: int = 0) -> bytes:
+    return _ACKED.pack(VERSION, seq, volume, dormant, journaled, leased_until)
 
 
 @lru_cache(1024)  # a session's operations read the same value many times

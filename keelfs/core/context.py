@@ -22,6 +22,8 @@ from keelfs.core.txn import ReadTxn
 
 #: How old a change may be that a client made under a lease.
 LATE_NS: Final = 86_400 * 1_000_000_000
+#: How old its ctime may be. A journal waits for 10 s at most, unless something has failed.
+CTIME_AGE_NS: Final = 15 * 1_000_000_000
 
 
 class Context(NamedTuple):
@@ -29,7 +31,7 @@ class Context(NamedTuple):
     (cluster/succession.py). `seq` is the item's.
     `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
     day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
-    `entry_ns`, the steady time."""
+    `entry_ns`, the steady time. `is_late`: see Item."""
 
     version: int
     now_ns: int
@@ -39,6 +41,13 @@ class Context(NamedTuple):
     accounting: UsageAccounting
     entry_ns: int
     wall_ns: int
+    is_late: bool = False
+
+    def ctime_ns(self, at_ns: int = 0) -> int:
+        """The ctime of a change that was made at `at_ns`; 0: at `now_ns`. Incremental backups look for ctimes after their last
+        run, so a change that another mount may have missed gets the time of its arrival."""
+        at_ns = at_ns or self.now_ns
+        return self.wall_ns if self.is_late or self.wall_ns - at_ns > CTIME_AGE_NS else at_ns
 
 
 def journal_time(at_ns: int, wall_ns: int) -> int:

@@ -721,6 +721,7 @@ class Item(NamedTuple):
     at_ns: int = 0
     identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
     after: int = 0  # the seq of an item with `at_ns` that this one builds on
+    is_late: bool = False  # it has `at_ns`, and the leader cannot tell that its lease has lasted
 
 
 class Entry(NamedTuple):

@@ -39,6 +39,7 @@ NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.
 REPLACING: Final = frozenset(("setattr", "setxattr", "removexattr", "set_flags"))
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
+_CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
 
 class Fields(NamedTuple):
@@ -155,6 +156,18 @@ def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
     elif (value := txn.get(keys.xattr(inode.ino, message.name[:NAME_MAX]))) is None:
         return b"none"
     return hashlib.sha256(value).digest()[:8]
+
+
+def overwrites(kind: str, message: Any) -> bool:
+    """Whether a change from a journal replaces the contents or the mtime of the file that it names. An append does not."""
+    if kind == "commit_slices":
+        return not message.append
+    return kind == "fallocate" or (kind == "setattr" and bool(message.valid & _CONTENTS))
+
+
+def written(kind: str, message: Any) -> list[int]:
+    """The files that such a change makes or overwrites. If it succeeds, no other mount had written them unnoticed."""
+    return [message.ino] if overwrites(kind, message) else new_inodes(kind, message)
 
 
 def find(txn: ReadTxn, ino: int) -> Inode | None:

@@ -357,17 +357,17 @@ def _apply_item(
     """Apply an item, or return `refusal` if that is set. An item that was applied before gets its stored result in either
     case."""
     session, seq, (entry_ns, now_ns) = item.session, item.seq, times
-    volume = journaled = 0
+    volume = journaled = leased_until = 0
     if session:
         value = txn.get(keys.session_acked(session))
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
-        acked, volume, dormant, journaled = codec.decode_acked(value)
+        acked, volume, dormant, journaled, leased_until = codec.decode_acked(value)
         if dormant:
             return Result(errno.ESTALE, f"session {session} has expired")
         if item.acked_seq > acked:
             acked = _forget(txn, session, acked, item.acked_seq)
-            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled))
+            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled, leased_until))
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
@@ -378,10 +378,11 @@ def _apply_item(
         return codec.decode_result(kept)._replace(again=True)
     if refusal is not None:
         return refusal
-    ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, seq, accounting, entry_ns, now_ns)
+    ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, seq, accounting, entry_ns, now_ns, item.is_late)
     result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
     if session and item.at_ns and not result.errno:
-        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled)))
+        leased_until = leased_until if item.is_late else version
+        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))
     if session:
         txn.put(key, codec.encode_result(result))
     return result

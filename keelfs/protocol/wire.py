@@ -420,9 +420,9 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
     return request.SerializeToString()
 
 
-def decode_change(raw: bytes) -> tuple[ops.Op, int, int]:
-    """A logged change: its operation, `at_ns` and `after`. Raises CorruptState if no version of this program can have logged
-    it."""
+def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool]:
+    """A logged change: its operation, `at_ns`, `after` and `late`. Raises CorruptState if no version of this program can have
+    logged it."""
     try:
         request = meta_pb2.Request.FromString(raw)
     except DecodeError as error:
@@ -430,7 +430,7 @@ def decode_change(raw: bytes) -> tuple[ops.Op, int, int]:
     kind = request.WhichOneof("op")
     if kind not in CHANGES:
         raise CorruptState(f"the log holds a request that is no change known to this version: {formats.INSTALL_NEWER}")
-    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after
+    return CHANGES[kind].decode(getattr(request, kind)), request.at_ns, request.after, request.late
 
 
 # --- results -> responses -------------------------------------------------------------------------------------------

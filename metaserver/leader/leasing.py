@@ -35,6 +35,7 @@ class Leasing:
         self._txn = resources.store
         self._leases = leases
         self._writes = writes
+        writes.is_late = leases.is_late
         self._stores = stores
         self._owns_data = owns_data
         self.admission: Final = Admission(
@@ -48,7 +49,6 @@ class Leasing:
             tables.open_files,
             tables.interest,
             self._may_lease,
-            resources.time.wall_ns,
             resources.clock,
         )
 

@@ -61,14 +61,14 @@ _FREE: Final = _Charge()
 
 class _Change(NamedTuple):
     """A change in progress. `moving`: the directories whose subdirectories it may move or remove. `targets`: the inodes and
-    names that it changes."""
+    names that it changes. `written`: of a late change, for Conflicts.applied."""
 
     volume: int
     named: list[int]
     moving: list[int]
     targets: list[_Target]
     charge: _Charge
-    is_late: bool
+    written: list[int]
 
 
 class Admission:
@@ -259,10 +259,10 @@ class Admission:
         is_late = table.is_late(session) or not request.at_ns
         if kind not in footprint.FIELDS or not (is_late or table.others_hold(session)):
             return None
-        if (first := machine.find_result(self._txn, session, request.seq)) is not None:
-            self._conflicts.applied(session, first)
-            return None
         message = getattr(request, kind)
+        if (first := machine.find_result(self._txn, session, request.seq)) is not None:
+            self._conflicts.applied(session, footprint.written(kind, message), first)
+            return None
         if request.at_ns and (wanted := self._in_the_way(session, kind, message)):
             table.wait(wanted)
             return FsError(errno.EAGAIN, "another mount holds the directory now")
@@ -273,14 +273,26 @@ class Admission:
 
     def _overwrites(self, session: int, request: meta_pb2.Request, kind: str) -> FsError | None:
         message = getattr(request, kind)
-        if why := self._conflicts.of(session, request, kind, self._table.overtaken(session) if request.at_ns else set()):
+        if why := self._conflicts.of(session, request, kind):
             return FsError(errno.EIO, why)
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
         is_append = kind == "commit_slices" and message.append
-        if not is_append and any(author != session for target in targets for author in set(self._authors.get(target, ()))):
+        if not is_append and self._others_change(session, targets):
             return FsError(errno.EAGAIN if request.at_ns else errno.EIO, "another mount is changing the same file")
         return None
+
+    def _others_change(self, session: int, targets: list[_Target]) -> bool:
+        return any(author != session for target in targets for author in set(self._authors.get(target, ())))
+
+    def _written(self, session: int, request: meta_pb2.Request, kind: str) -> list[int]:
+        """footprint.written, and the file of an append that does not merge with another mount's write."""
+        message = getattr(request, kind)
+        if kind == "commit_slices" and message.append and not self._others_change(session, [message.ino]):
+            with contextlib.suppress(CorruptState):  # the change itself meets the damage
+                file = footprint.find(self._txn, message.ino)
+                return [] if file is not None and self._conflicts.is_rewritten(session, request, file) else [message.ino]
+        return footprint.written(kind, message)
 
     def may_be_open(self, stream: Stream, ino: int) -> bool:
         """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
@@ -306,7 +318,7 @@ class Admission:
             parents if kind in _MOVING else [],
             targets,
             charge,
-            bool(request.at_ns or request.seen),
+            self._written(stream.session, request, kind) if request.at_ns or request.seen else [],
         )
         self._count(change, 1)
         for target in targets:
@@ -317,8 +329,8 @@ class Admission:
         change = self._changes.pop((session, seq), None)
         if change is None:
             return
-        if change.is_late and result is not None:
-            self._conflicts.applied(session, result)
+        if change.written and result is not None:
+            self._conflicts.applied(session, change.written, result)
         self._count(change, -1)
         for target in change.targets:
             self._authors[target].remove(session)

@@ -58,8 +58,7 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """`may_grant`: whether a volume allows a session leases now. `clock_ns`: the time of day that the next log entry would
-    get. `clock`: monotonic seconds."""
+    """`may_grant`: whether a volume allows a session leases now. `clock`: monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -68,7 +67,6 @@ class Lessor:
     open_files: OpenFiles
     interest: CacheInterest
     may_grant: Callable[[int, int], bool]
-    clock_ns: Callable[[], int]
     clock: Callable[[], float]
     _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
 
@@ -141,12 +139,11 @@ class Lessor:
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
     def _is_free(self, stream: Stream, file: Inode) -> bool:
-        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
-        not be in the future, because the leaseholder's late changes would conflict with it."""
+        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress."""
         if not _grant_allows(stream, file):
             return False
         open_elsewhere = self.open_files.is_open_elsewhere(stream.session, file.ino)
-        return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
+        return not open_elsewhere and not self.admission.is_changing(file.ino)
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
@@ -163,8 +160,6 @@ class Lessor:
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume, session):
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
-            return None
-        if directory.ctime_ns > self.clock_ns():
             return None
         if next(islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 1, None), None) is not None:
             return None

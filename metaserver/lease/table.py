@@ -94,7 +94,6 @@ class LeaseTable:
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
         self._late: set[int] = set()  # sessions that may send late changes
         self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
-        self._overtaken: dict[int, set[int]] = {}  # by late session: inodes that others are known to have changed since
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.headroom = Headroom(txn)
         self.get = self._leases.get
@@ -207,10 +206,6 @@ class LeaseTable:
     def may_go_on(self, session: int) -> bool:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
-
-    def overtaken(self, session: int) -> set[int]:
-        """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
-        return self._overtaken.setdefault(session, set())
 
     def revoked_from(self, ino: int) -> list[int]:
         """The late sessions whose lease on this directory was revoked."""
@@ -355,7 +350,6 @@ class LeaseTable:
         """The session holds nothing any more, and has no changes left to send."""
         self._late.discard(session)
         self._revoked.pop(session, None)
-        self._overtaken.pop(session, None)
         self._drop_all(session)
 
     def look(self) -> None:

@@ -308,8 +308,8 @@ def _encode_change(op: ops.Op) -> bytes:
 def _decode_item(item: raft_pb2.Item) -> ops.Item:
     kind = item.WhichOneof("op")
     if kind == "client":
-        op, at_ns, after = wire.decode_change(item.client)
-        return ops.Item(item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after)
+        op, at_ns, after, is_late = wire.decode_change(item.client)
+        return ops.Item(item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after, is_late)
     own = SERVICE_OPS.get(kind) if kind else None
     if kind is None or own is None:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")

@@ -89,9 +89,10 @@ def _size(waiting: _Waiting) -> int:
     return len(op.encoded) if type(op) is ops.LoadNodes else 64
 
 
-def _by_volume(batch: list[_Waiting]) -> list[tuple[int, list[_Waiting]]]:
+def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tuple[int, list[_Waiting]]]:
     """Group operations by volume, keeping their order. A step that may freeze a volume gets an entry of its own, because the
-    state machine and the observers look once for each entry whether the volume is frozen."""
+    state machine and the observers look once for each entry whether the volume is frozen. An entry also ends after the changes
+    of a session that has lost its leases, so that its version stands for these alone (lease/conflicts.py)."""
     done: list[tuple[int, list[_Waiting]]] = []
     parts: dict[int, list[_Waiting]] = {}
     for waiting in batch:
@@ -99,6 +100,9 @@ def _by_volume(batch: list[_Waiting]) -> list[tuple[int, list[_Waiting]]]:
             done += [*parts.items(), (waiting.volume, [waiting])]
             parts = {}
         else:
+            last = parts[waiting.volume][-1].item.session if waiting.volume in parts else 0
+            if last and last != waiting.item.session and is_late(last):
+                done.append((waiting.volume, parts.pop(waiting.volume)))
             parts.setdefault(waiting.volume, []).append(waiting)
     return [*done, *parts.items()]
 
@@ -172,6 +176,7 @@ class Writes:
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
         self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
+        self.is_late: Callable[[int], bool] = lambda session: False  # LeaseTable.is_late
         self._stopping = False
         self._ended = False
         replicator.on_ready = self._submit_entries
@@ -347,7 +352,7 @@ class Writes:
             return
         if not self._in_progress:
             self._progress_s = self._clock()
-        entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch)]
+        entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch, self.is_late)]
         self._in_progress.update({number: part for number, _, part in entries})
         if walks is not None:
             self._walks[entries[-1][0]] = walks

@@ -236,8 +236,11 @@ class Requests:
         conflict = self._admission.conflict(session.id, request, kind)
         if conflict is not None and not self._writes.is_again(session.id, request.seq):
             wire.encode_error(stream.frame, request.id, conflict)
-        else:
-            self._change(session, stream, request, kind, raw)
+            return
+        if request.at_ns and self._leases.is_late(session.id):
+            request.late = True
+            raw = request.SerializeToString()
+        self._change(session, stream, request, kind, raw)
 
     def _change(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
         seq, acked_seq = request.seq, session.acked_seq
@@ -250,7 +253,7 @@ class Requests:
             if seq >= 1 << 63:  # a link to a proxy carries it with a sign
                 raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
             op = wire.accept(request, kind)
-            item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after)
+            item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late)
             if read_only.may_concern(op) and self._answers_read_only(session, stream, request, op):
                 return
             self._require_within_limits(stream, item)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from core_script import after
 
 from keelfs.core import entry as e
+from keelfs.core.context import CTIME_AGE_NS
 from keelfs.core.entry import ROOT, SetAttrValid
 
 
@@ -19,6 +22,16 @@ def test_a_given_ctime_neither_goes_back_nor_into_the_future() -> None:
     assert ctime_after(1) == before.ctime_ns
     assert ctime_after(before.ctime_ns + 1) == before.ctime_ns + 1
     assert ctime_after(1 << 62) == script.world.now_ns
+
+
+def test_a_client_cannot_hide_a_change_behind_an_old_ctime() -> None:
+    script = after("create /f 0644")
+    world, ino = script.world, script.ino("/f")
+    cut = e.SetAttr(ino, SetAttrValid.SIZE | SetAttrValid.CTIME, 0, 0, 0, 1, 0, 0, 1, ROOT)
+    assert world.inode_of(cut).ctime_ns == world.now_ns
+    at_ns = world.now_ns - CTIME_AGE_NS - 1
+    (journaled,) = world.apply(e.Item(world.session, 10**6, 0, replace(cut, valid=SetAttrValid.SIZE), at_ns))
+    assert (journaled.inode.mtime_ns, journaled.inode.ctime_ns) == (at_ns, world.now_ns)
 
 
 @pytest.mark.parametrize("valid", [SetAttrValid.CTIME, SetAttrValid.KILL_SUIDGID])

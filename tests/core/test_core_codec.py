@@ -99,7 +99,7 @@ def test_records(small: int, large: int, secret: bytes, text: str, time: int, fl
     assert codec.decode_session(large, codec.encode_session(session), 5) == session
     volume = Volume(small, text, large, text * 2, time, flag)
     assert codec.decode_volume(small, codec.encode_volume(volume)) == volume
-    assert codec.decode_acked(codec.encode_acked(seq, small)) == (seq, small, 0, 0)
+    assert codec.decode_acked(codec.encode_acked(seq, small)) == (seq, small, 0, 0, 0)
     assert codec.decode_doomed(codec.encode_doomed(small, small, time)) == (small, small, time)
     assert codec.decode_counter(codec.encode_counter(large)) == large
     assert codec.decode_acl(codec.encode_acl(small, large, secret + b"x")) == (small, large, secret + b"x")

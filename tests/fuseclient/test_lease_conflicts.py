@@ -123,6 +123,33 @@ async def test_its_own_earlier_truncation_is_not_taken_for_a_write_of_another_mo
     assert await both.two.read("d/f") == MINE
 
 
+async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", b"1", os.O_APPEND)
+        await both.one.write("d/slow", OTHER)  # its pack holds the rest back until the append is applied
+        both.store.open.clear()
+        await both.one.write("d/f", b"mine")
+        await both.expire()
+        await both.two.write("d/f", b"2", os.O_APPEND)
+    state, ino = both.harness.server.store, await both.two.ino("d/f")
+    await until(lambda: reads.getattr(state, ino).size == len(OLD) + 2, "the append")
+    both.store.open.set()
+    assert await set_aside(both) == {"d/f": b"mine"}
+    assert await both.two.read("d/f") == OLD + b"21"
+
+
+async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_aside(both: Scene) -> None:
+    both.store.open.clear()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.expire()
+    await until(lambda: len(both.one.meta.router.journal) == 1, "the answer to the truncation")
+    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.store.open.set()
+    await both.one.sync()
+    assert await both.two.read("d/f") == MINE
+
+
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)

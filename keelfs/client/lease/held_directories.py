@@ -25,7 +25,6 @@ from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
@@ -203,7 +202,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """A stream has ended or begun. The service recalls everything on the new one."""
         self._stream = object() if connected else None
-        self.journal.leases_ended(self.state.version >> VERSION_SHIFT)
+        self.journal.leases_ended()
         self.state.clear()
         self.gate = self.journal.last
 

@@ -26,6 +26,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
+from keelfs.client.attr import Attr
 from keelfs.client.files.set_aside import SetAsideFiles
 from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.batcher import Batcher
@@ -35,6 +36,7 @@ from keelfs.client.lease.replay import Made, Replay
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
@@ -85,7 +87,8 @@ class Journal:
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
         self._given_up: dict[int, FsError] = {}  # changes that must not be sent again, such as one that has stalled a leader
-        self._seen = (0, 0)  # the leases covered the changes up to this one until that version of the service
+        self._late_until = 0  # the leases of the changes up to this one have ended
+        self._written: dict[int, int] = {}  # by file: the service's version after the last of these that has overwritten it
         self._aside_files: SetAsideFiles | None = None
         self._filling: FilePack | None = None  # the newest pack
         self._filling_since = 0  # and its first change
@@ -192,11 +195,9 @@ class Journal:
             self._fail(self._queue.popleft())
             self._replay_if_due()
 
-    def leases_ended(self, seen: int) -> None:
-        """The leases held until the log index `seen`, so no other mount had changed their files by then. A replay sends this
-        index if it is later than a change's own. Otherwise the change would conflict with earlier ones of this mount."""
-        if self._order and self._seen[0] < self._order[0]:
-            self._seen = (self.last, seen)
+    def leases_ended(self) -> None:
+        """All changes so far may arrive late."""
+        self._late_until = self.last
 
     def fail_locks(self, error: FsError) -> None:
         """The session has lost its locks."""
@@ -286,7 +287,7 @@ class Journal:
         self._flying -= 1
         error = answer.exception()
         if error is None:
-            self._on_applied(request, answer.result())
+            self._applied(request, answer.result(), changes[0].version)
             self._remove(changes)
         else:
             for change in changes:
@@ -360,17 +361,29 @@ class Journal:
         if (error := self._given_up.get(version, error if version <= last else None)) is not None:
             raise FsError(error.errno, error.detail)
         request.after = 0
-        if version <= self._seen[0]:
-            request.seen = max(request.seen, self._seen[1])
+        kind = request.WhichOneof("op") or ""
+        files = (*footprint.inodes(kind, getattr(request, kind)), *request.found[kind == "rename" :])
+        request.seen = max([request.seen, *(self._written.get(ino, 0) for ino in files)])
         answer = self._sender.write_back(request)
         self._sender.flush()
-        self._on_applied(request, await answer)
+        self._applied(request, await answer, version)
+
+    def _applied(self, request: pb.Request, response: pb.Response, version: int) -> None:
+        """A leader remembers the late changes that it has applied. The next one takes them for another mount's, and refuses
+        further changes of these files. Then the replay tells it better."""
+        if version <= self._late_until:
+            kind = request.WhichOneof("op") or ""
+            for ino in footprint.written(kind, getattr(request, kind)):
+                self._written[ino] = Attr(response.attr).version >> VERSION_SHIFT
+        self._on_applied(request, response)
 
     def _remove(self, changes: list[_Queued]) -> None:
         for change in changes:
             self.cost_bytes -= self._costs.pop(change.version)
         while self._order and self._order[0] not in self._costs:
             self._order.popleft()
+        if self._written and self.has_answers(self._late_until):
+            self._written.clear()
         while self._waiters and self.has_answers(self._waiters[0][0]):
             self._waiters.pop(0)[1]()
 

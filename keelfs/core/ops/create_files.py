@@ -93,7 +93,7 @@ class _Batch:
         if directory.find(txn, parent, name) is not None:
             raise FsError(errno.EEXIST, f"the name exists in directory {parent}")
         if ctx.accounting.is_journaled:
-            at_ns, ctime_ns = journal_time(at_ns, ctx.wall_ns), journal_time(ctime_ns, ctx.wall_ns)
+            at_ns, ctime_ns = journal_time(at_ns, ctx.wall_ns), ctx.ctime_ns(journal_time(ctime_ns, ctx.wall_ns))
         else:
             at_ns = ctime_ns = ctx.now_ns
         final = shape.final

@@ -32,6 +32,6 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
         require_root(op.cred, "making a file immutable or append-only, or ending that")
     if catalog.marks(inode) & ~op.flags & NODUMP:  # no backup contains the inode, so none notes this change
         catalog.note_untracked(txn, inode.volume, ctx.version)
-    inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.now_ns, version=ctx.version)
+    inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     directory.store(txn, inode)
     return Result(0, "", inode)

@@ -173,7 +173,7 @@ def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
 
 
 def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | None) -> Inode:
-    now = ctx.now_ns
+    now, ctime_ns = ctx.now_ns, ctx.ctime_ns()
     fields: list[int] = [*inode]
     fields[AT.mode] = _mode_after(inode, op, valid)
     if valid & _UID:
@@ -189,7 +189,7 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
         fields[AT.atime_ns] = now if valid & _ATIME_NOW else op.atime_ns
     if valid & (_MTIME | _MTIME_NOW):
         fields[AT.mtime_ns] = now if valid & _MTIME_NOW else op.mtime_ns
-    fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), now) if valid & _CTIME else now
+    fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), ctime_ns) if valid == _CTIME else ctime_ns
     fields[AT.version] = ctx.version
     return Inode._make(fields)
 

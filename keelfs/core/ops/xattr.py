@@ -35,7 +35,7 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     changed = xattrs.changed(inode, op.name, before, op.value)
     xattrs.require_room(txn, inode, changed)
-    changed = changed._replace(ctime_ns=ctx.now_ns, version=ctx.version)
+    changed = changed._replace(ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)
     txn.put(key, op.value)
@@ -54,7 +54,7 @@ def remove_xattr(txn: WriteTxn, ctx: Context, op: RemoveXattr) -> Result:
     before = txn.get(key)
     if before is None:
         raise FsError(errno.ENODATA, "the attribute does not exist")
-    changed = xattrs.changed(inode, op.name, before, None)._replace(ctime_ns=ctx.now_ns, version=ctx.version)
+    changed = xattrs.changed(inode, op.name, before, None)._replace(ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.change_inode(inode, changed)
     txn.delete(key)
     directory.store(txn, changed)

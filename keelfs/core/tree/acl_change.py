@@ -72,7 +72,7 @@ def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | 
     value = acl.encode(new) if new is not None else None
     changed = xattrs.changed(inode, name, acl_store.kept(txn, before).value if before else None, value)
     xattrs.require_room(txn, inode, changed)
-    changed = changed._replace(mode=mode, ctime_ns=ctx.now_ns, version=ctx.version)
+    changed = changed._replace(mode=mode, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)
     number = acl_store.use(txn, inode.volume, value) if value is not None else 0

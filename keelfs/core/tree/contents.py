@@ -40,7 +40,7 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     fields[AT.size] = size
     fields[AT.allocated] += more
     fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
-    fields[AT.ctime_ns] = ctx.now_ns
+    fields[AT.ctime_ns] = ctx.ctime_ns()
     fields[AT.version] = fields[AT.data_version] = ctx.version
     changed = Inode._make(fields)
     if more:

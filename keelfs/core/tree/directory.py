@@ -107,7 +107,7 @@ def touched(directory: Inode, ctx: Context, *, subdirs: int = 0, next_cookie: in
     fields[AT.nlink] += subdirs
     if next_cookie:
         fields[AT.next_cookie] = next_cookie
-    fields[AT.mtime_ns] = fields[AT.ctime_ns] = ctx.now_ns
+    fields[AT.mtime_ns], fields[AT.ctime_ns] = ctx.now_ns, ctx.ctime_ns()
     fields[AT.version] = ctx.version
     return Inode._make(fields)
 
@@ -120,7 +120,7 @@ def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
     """The inode after a change of its names."""
     fields: list[int] = [*inode]
     fields[AT.nlink], fields[AT.parent] = nlink, parent
-    fields[AT.ctime_ns], fields[AT.version] = ctx.now_ns, ctx.version
+    fields[AT.ctime_ns], fields[AT.version] = ctx.ctime_ns(), ctx.version
     return Inode._make(fields)
 
 

@@ -85,6 +85,8 @@ def prepare(
     else:
         mode &= ~(umask & 0o777)
     inode = new_inode(ino, mode, cred.uid, gid, parent.volume, parent.ino, ctx.now_ns, ctx.version, size=size, rdev=rdev)
+    if (ctime_ns := ctx.ctime_ns()) != ctx.now_ns:
+        inode = inode._replace(ctime_ns=ctime_ns)
     if parent.flags or lists.values:
         inode = inode._replace(
             flags=inherited(parent.flags, mode),

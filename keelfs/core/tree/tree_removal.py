@@ -59,7 +59,7 @@ def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     inode = accounting.abandon(inode, inode.parent, Stage.LEAVING)
     accounting.move_tree(inode.ino, 0)
     txn.put(keys.detached(inode.volume, inode.ino), codec.encode_ranges([]))
-    return inode._replace(parent=0, ctime_ns=ctx.now_ns, version=ctx.version)
+    return inode._replace(parent=0, ctime_ns=ctx.ctime_ns(), version=ctx.version)
 
 
 def of_volume(txn: ReadTxn, volume: int) -> Iterator[tuple[int, dict[int, int]]]:
