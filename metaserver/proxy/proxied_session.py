@@ -141,7 +141,7 @@ class ProxiedSession:
         self._report = b""
         self._gist: int | None = None  # of the last report that was kept
         self._reported_s = -math.inf
-        self._acked_seq = 0  # as the leader was last told
+        self._acked_seq = -1  # as the leader was last told; it needs a first frame to trust the attach
         self._heartbeat_due_s = -math.inf  # the leader would not keep a session dormant that it has never heard from
         self._heartbeat_s = (attached.ttl_ms / 1000 if attached is not None else proxy.ttl_s) / _HEARTBEATS_PER_TTL
 

@@ -224,7 +224,7 @@ class Attachments:
         if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
             raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile
         session.accept(attach)
-        self.open_files.replace(session.id, held)
+        self.open_files.attach(session.id, held)
         return session
 
     def _volume(self, name: str) -> Volume:

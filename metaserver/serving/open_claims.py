@@ -90,7 +90,7 @@ class _Claims:
             return True
         is_open = self._guard.sees(inode)
         # A file that was opened under a read-only grant must not become writable under the grant for another directory.
-        if self._session.awaited or (is_open and self._session.changed_subtree):
+        if self._session.is_unlisted or (is_open and self._session.changed_subtree):
             return await self._was_inside(inode)
         return is_open
 

@@ -37,6 +37,8 @@ class OpenFiles:
         self._on_free = on_free
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
+        self._doubted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed
+        self._claimed: dict[int, set[int]] = {}  # and those that only this attach has listed
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._openers: dict[int, int | set[int]] = {}
         #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
@@ -60,7 +62,7 @@ class OpenFiles:
             if not table[ino]:
                 del table[ino]
         for session, table in tables.items():
-            if not table and self._presumed_by.get(session) is table:  # `replace` may have dropped it
+            if not table and self._presumed_by.get(session) is table:  # `attach` may have dropped it
                 del self._presumed_by[session]
         if ino not in self._presumed:
             self._on_free(ino)
@@ -136,15 +138,27 @@ class OpenFiles:
                 mine.remove(ino)
                 self._free(session, ino)
 
-    def replace(self, session: int, inodes: set[int]) -> None:
-        """Set the session's open inodes to those that the client reports when it reconnects. This keeps `inodes`."""
+    def attach(self, session: int, listed: set[int]) -> None:
+        """Add the open inodes that a client lists when it reconnects. The others stay until `confirm`, because the client may
+        have given this attach up, and opened them since."""
         self._presumed_by.pop(session, None)  # the session may have another grant now
-        before, self._by_session[session] = self._by_session.get(session, set()), inodes
-        before ^= inodes
-        self._changed(session, before)
+        before = self._by_session.get(session, set())
+        held = before - self._claimed.get(session, set())
+        self._doubted[session], self._claimed[session] = held - listed, listed - held
+        self._by_session[session] = held | listed
+        self._changed(session, before ^ self._by_session[session])
+
+    def confirm(self, session: int) -> None:
+        """The client uses the stream of its last attach: release the inodes that this has not listed."""
+        self._claimed.pop(session, None)
+        if unlisted := self._doubted.pop(session, None):
+            self._by_session[session] -= unlisted
+            self._changed(session, unlisted)
 
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
+        self._doubted.pop(session, None)
+        self._claimed.pop(session, None)
         self._changed(session, self._by_session.pop(session, set()))
 
     def _changed(self, session: int, inodes: set[int]) -> None:

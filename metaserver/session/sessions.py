@@ -74,6 +74,7 @@ class LiveSession:
         "client",
         "closing",
         "fenced",
+        "first_attach_s",
         "has_leased",
         "has_reported_store",
         "heard_s",
@@ -82,6 +83,7 @@ class LiveSession:
         "is_returning",
         "is_searching",
         "is_transient",
+        "is_unlisted",
         "is_vouched",
         "lease_s",
         "opened_index",
@@ -113,6 +115,8 @@ class LiveSession:
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
+        self.is_unlisted = awaited  # its open files are unknown: its client may have given up each attach at this leader
+        self.first_attach_s = math.inf  # at this leader
         self.is_returning = awaited  # it is awaited, or has lost its stream with the link of a proxy
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
@@ -166,7 +170,7 @@ class Sessions:
         on_all_back: Callable[[], None] = lambda: None,
     ) -> None:
         """`is_needed`: whether the client would lose anything if the session were closed. `on_woken`: a dormant session is
-        open again. `on_all_back` is called when every loaded session has reconnected or ended."""
+        open again. `on_all_back` is called when every loaded session has listed its open files, or has ended."""
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
@@ -179,6 +183,7 @@ class Sessions:
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
+        self._unlisted: set[LiveSession] = set()
         self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
         self.ttl_s = ttl_s
         self._on_woken = on_woken
@@ -196,7 +201,8 @@ class Sessions:
             self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
             self._by_secret[lease_period.random_part(record.secret)] = record.session
             self._awaited += 1
-        if not self._awaited:
+            self._unlisted.add(self._live[record.session])
+        if not self._unlisted:
             self._on_all_back()
 
     def unload(self, numbers: Iterable[int]) -> None:
@@ -353,9 +359,8 @@ class Sessions:
             await self.close(gone, expired=True)
 
     def _dispensable(self) -> LiveSession | None:
-        """The session that has been silent longest and is not needed. Awaited sessions are excluded, because their open files
-        are unknown."""
-        silent = [one for one in self._live.values() if one.stream is None and not one.awaited and not one.closing]
+        """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
+        silent = [one for one in self._live.values() if one.stream is None and not one.is_unlisted and not one.closing]
         silent = [one for one in silent if not one.used or self._is_idle(one)]
         silent.sort(key=lambda one: (one.used, one.heard_s))
         return next((one for one in silent if not self._is_needed(one)), None)
@@ -408,17 +413,25 @@ class Sessions:
         return live
 
     def connect(self, session: LiveSession, stream: Stream) -> None:
-        """Make `stream` the session's current stream, and end an older one. Call this once the session's open files are
-        known."""
+        """Make `stream` the session's current stream, and end an older one."""
         if session.stream is not None:
             session.stream.make_way(stream.process)
         session.stream = stream
         self._note_stream(session)
         session.heard_s = now_s = self._clock()
+        session.first_attach_s = min(session.first_attach_s, now_s)
         if session.is_returning:
             self._returned = 1 + (self._returned if now_s < self._returned_s + RETURNING_S else 0)
             self._returned_s, session.is_returning = now_s, False
         self._is_back(session)
+
+    def listed(self, session: LiveSession) -> None:
+        """The client uses the stream of its last attach, so that has listed all its open files. Or it never will."""
+        if session.is_unlisted:
+            session.is_unlisted = False
+            self._unlisted.discard(session)
+            if not self._unlisted:
+                self._on_all_back()
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
         """Note that `stream` is gone. The session continues until it expires."""
@@ -473,12 +486,15 @@ class Sessions:
         self._returned_s = min(self._returned_s + seconds, now)
         for session in self._live.values():
             session.heard_s = min(session.heard_s + seconds, now)
+            session.first_attach_s += seconds
 
     async def sweep(self) -> None:
         """Close the sessions that have expired, and the dormant ones that cannot be kept."""
         horizon_s = self._clock() - self.ttl_s
+        for session in [one for one in self._unlisted if self._is_overdue(one, one.first_attach_s)]:
+            self.listed(session)  # or a client that only attaches would keep all removed files from being deleted
         for session in [live for live in self._live.values() if live.heard_s < horizon_s]:
-            if session.closing or not self._is_overdue(session):
+            if session.closing or not self._is_overdue(session, session.heard_s):
                 continue
             try:
                 await self.close(session, expired=True)
@@ -511,14 +527,14 @@ class Sessions:
         record = self._record_of(number)
         return record is not None and lease_period.random_part(record.secret) in self._opening
 
-    def _is_overdue(self, session: LiveSession) -> bool:
+    def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()
         if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
             ttl_s = max(ttl_s, session.lease_s)
         is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
-        return session.heard_s < now_s - ttl_s
+        return since_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         if session.stream is not None:
@@ -535,10 +551,9 @@ class Sessions:
         session.stream = None
         self._on_closed(session)
         self._is_back(session)
+        self.listed(session)
 
     def _is_back(self, session: LiveSession) -> None:
         if session.awaited:
             session.awaited = session.is_vouched = False
             self._awaited -= 1
-            if not self._awaited:
-                self._on_all_back()

@@ -208,6 +208,24 @@ async def test_sessions_have_a_full_ttl_at_the_new_leader_and_orphans_wait_for_t
         await until(lambda: leader_state.background.orphans.count == 0)
 
 
+@pytest.mark.parametrize("leader", ["n1", "n2"])
+async def test_an_attach_that_its_client_has_given_up_frees_no_open_file(tmp_path, leader):
+    async with cluster(tmp_path) as nodes:
+        peer = await nodes["n1"].peer()
+        ino = ino_of(await peer.create(b"f"))
+        assert not (await peer.unlink(b"f")).errno
+        if leader != "n1":
+            nodes.log.lead(leader)
+        state = nodes.leader_state(leader)
+        await again(nodes[leader], peer, process=1, search=1)  # from before the file was opened
+        await let_pass_async(0.5, "the leader would delete the file")
+        back = await again(nodes[leader], peer, process=1, search=2, open_inodes=[ino])
+        assert not (await back.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
+        last = await again(nodes[leader], peer, process=1, search=3)
+        await last.send(meta_pb2.ClientFrame())
+        await until(lambda: state.background.orphans.count == 0)
+
+
 async def test_a_session_that_was_closed_by_the_old_leader_is_not_known_to_the_new_one(tmp_path):
     async with cluster(tmp_path) as nodes:
         peer = await nodes["n1"].peer()

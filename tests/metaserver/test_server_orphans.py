@@ -36,7 +36,8 @@ def test_holds_are_a_set_of_pairs(steps):
                 holds.drop_session(session)
                 model = {pair for pair in model if pair[0] != session}
             case "replace":
-                holds.replace(session, {ino})
+                holds.attach(session, {ino})
+                holds.confirm(session)
                 model = {pair for pair in model if pair[0] != session} | {(session, ino)}
         now = {held for _, held in model}
         assert set(freed) == before - now
@@ -213,7 +214,7 @@ async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early
     monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
     freed = []
     holds = OpenFiles(freed.append)
-    holds.replace(1, set(range(10)))
+    holds.attach(1, set(range(10)))
     assert all(holds.held(ino) and holds.is_open_elsewhere(2, ino) for ino in range(10))
     holds.drop_session(1)
     holds.add(1, 3)

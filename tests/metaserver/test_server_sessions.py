@@ -118,12 +118,27 @@ async def test_after_a_start_every_session_has_a_full_ttl_to_come_back():
     await sessions.sweep()
     live = sessions.resume(one.id, one.secret, one.volume)
     sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
+    sessions.listed(live)
     assert not back
     bench.now_s += 2
     await sessions.sweep()
     assert sessions.get(two.id) is None
     assert sessions.get(one.id) is live
     assert back == [bench.now_s]
+
+
+async def test_a_client_that_only_attaches_is_awaited_for_one_ttl():
+    bench, back = Bench(), []
+    one = await opened(bench, await table(bench))
+    sessions = make(bench, on_all_back=lambda: back.append(True))
+    sessions.load(reads.sessions(bench.store))
+    for expected in ([], [True]):
+        live = sessions.resume(one.id, one.secret, one.volume)
+        sessions.connect(live, bare_stream(volume=live.volume, session=live.id))
+        bench.now_s += 40
+        await sessions.sweep()
+        assert back == expected
+    assert sessions.get(one.id) is live
 
 
 async def test_without_sessions_all_are_back_at_once():

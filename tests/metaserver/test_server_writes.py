@@ -85,6 +85,15 @@ async def test_each_volume_has_entries_of_its_own_which_leave_together():
     assert ([type(one) for one in answers[3:]], writes.queued) == ([Result, OutcomeUnknown], 0)
 
 
+async def test_no_other_session_follows_a_late_one_in_its_entry():
+    writes = Writes(log := SlowLog(), Clock(5))
+    writes.is_late = {2}.__contains__
+    for number, session in enumerate((1, 2, 2, 1, 3), 1):
+        writes.submit(Item(session, number, 0, ops.Reap((number,), 1)), None, lambda outcome: None, 7)
+    await turn()
+    assert [seqs(hint) for _, hint, _ in log.proposed] == [[1, 2, 3], [4, 5]]
+
+
 async def test_operations_that_arrive_while_an_entry_is_in_progress_form_the_next():
     log, answers = SlowLog(), []
     writes = Writes(log, Clock(5))
