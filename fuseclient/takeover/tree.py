@@ -69,6 +69,7 @@ class RecordedTree(TreeLog):
             if shown:
                 junction.volume = volumes.named(shown)
                 junction.volume.junction = junction
+        volumes.moves.update({ino: volumes.named(name) for ino, name in notes.moves.items()})
         for (name, number), bitmap in notes.homes.items():
             volumes.homes.restore(volumes.named(name), number, bitmap)
 
@@ -88,6 +89,9 @@ class RecordedTree(TreeLog):
     def junction(self, ino: int, junction: Junction | None) -> None:
         self._records.slots.raise_format()
         self._records.tree.set_junction(ino, junction)
+
+    def move(self, ino: int, target: Volume | None) -> None:
+        self._records.tree.set_move(ino, None if target is None else target.name)
 
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
         self._records.tree.set_homes(volume.name, number, bitmap)

@@ -17,7 +17,7 @@ _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 
 
 class TreeNotes:
-    """`url` and `junctions` are those of earlier workers."""
+    """`url`, `junctions` and `moves` are those of earlier workers."""
 
     def __init__(self, notes: Notes) -> None:
         """Raises ValueError and struct.error."""
@@ -26,6 +26,7 @@ class TreeNotes:
         self.url = volume.decode(), subdir
         parts = (value.split(b"/", 2) for value in notes.take(kinds.JUNCTION_NOTE).values())
         self.junctions = [(above.decode(), shown.decode(), Attr(attr)) for above, shown, attr in parts]
+        self.moves = {int.from_bytes(ino): name.decode() for ino, name in notes.take(kinds.MOVE_NOTE).items()}
         #: The bitmaps by volume and number, least recently shown first. Inherited ones are in the order of their last change.
         self.homes = {
             (name[_NUMBER_BYTES:].decode(), int.from_bytes(name[:_NUMBER_BYTES])): int.from_bytes(_BITMAP.unpack(value)[0])
@@ -51,6 +52,9 @@ class TreeNotes:
             shown = junction.bound
             value = f"{junction.above.name}/{'' if shown is None else shown.name}/".encode() + junction.attr.raw
         self._notes.set(kinds.JUNCTION_NOTE + ino.to_bytes(_NUMBER_BYTES), value)
+
+    def set_move(self, ino: int, target: str | None) -> None:
+        self._notes.set(kinds.MOVE_NOTE + ino.to_bytes(_NUMBER_BYTES), None if target is None else target.encode())
 
     def set_homes(self, volume: str, number: int, bitmap: int) -> None:
         """An empty bitmap removes the note."""

@@ -22,6 +22,7 @@ from fsspec.asyn import AsyncFileSystem, get_loop
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.utils import isfilelike, stringify_path
 
+from keelfs.api.errors import OsErrors
 from keelfs.api.files import RawFile, layered
 from keelfs.api.options import Options
 from keelfs.api.parallel import for_each
@@ -463,6 +464,10 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     async def _remove_moved(self, plan: list[_Move], *, has_all: bool) -> None:
         """`has_all`: a directory that is not empty afterwards is an error, unless it holds a target."""
+        # The copies become durable first. They may have another connection or volume, so a crash could lose both.
+        for volume in {(await self._volumes.top(one.target, changes=True)).volume for one in plan}:
+            with OsErrors(volume.url):
+                await volume.run(lambda client: client.files.syncfs())
         await for_each([one.source for one in plan if one.info["type"] != "directory"], self._rm_file, _WIDTH)
         directories = {one.source for one in plan if one.info["type"] == "directory"}
         for target in {one.target for one in plan}:

@@ -22,6 +22,8 @@ import fsspec
 import pytest
 
 import keelfs
+from keelfs.api.runner import runner
+from keelfs.client.files.namespace import Namespace
 from keelfs.client.junctions import volumes
 from keelfs.tls.certificates import make_client
 from tests.cluster import Cluster
@@ -299,6 +301,27 @@ def test_the_python_api_and_fsspec_cross_junctions(site: Site, monkeypatch: pyte
     files.mv(f"{site.url}/b/d", f"{site.url}/moved", recursive=True)
     assert files.cat_file(f"{site.url}/moved/new") == b"new"
     files.disconnect()
+
+
+@pytest.mark.leases
+def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    name, unsaved, unlink = site.attach("j"), [], Namespace.unlink
+    files = fsspec.filesystem("keel", skip_instance_cache=True, leases=True)
+    files.pipe_file(f"{site.url}/f", data := bytes(10_000))
+    files.mkdir(f"{site.url}/j/d")
+    volume = runner().call(lambda: files._volumes.top(files._strip_protocol(site.url))).volume  # noqa: SLF001  # its connection
+
+    async def watched(*arguments: Any) -> None:
+        await volume.run(note_unsaved)
+        await unlink(*arguments)
+
+    async def note_unsaved(client: Any) -> None:
+        unsaved.append(client.files.volumes.named(name) in client.files.volumes.unsaved())
+
+    monkeypatch.setattr(Namespace, "unlink", watched)
+    files.mv([f"{site.url}/f"], [f"{site.url}/j/d/f"])
+    files.disconnect()
+    assert (unsaved, (site.here / "j/d/f").read_bytes()) == ([False], data)
 
 
 @pytest.mark.soak

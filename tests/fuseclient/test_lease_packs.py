@@ -13,6 +13,7 @@ import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
 from test_filesystem_files import close, write
+from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
@@ -20,6 +21,7 @@ from keelfs.client.lease import batcher, packer
 from keelfs.client.operations import FATTR_MTIME, AttrChanges
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import keys, reads
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.objects.object_store import ObjectStoreFull
 from tests.waiting import until
 
@@ -207,3 +209,19 @@ async def test_compaction_sees_the_pack_and_not_the_local_copy(both: Scene) -> N
         await both.one.write(f"d/{name}", DATA)
     known = await MetaSliceService(both.one.meta).read_with_owners(await both.one.ino("d/b"), 0)
     assert (known.inline, list(known.owners.values())) == ({}, [2])
+
+
+async def test_a_removal_shows_at_once_in_a_trash_that_was_listed_before(tmp_path: Path) -> None:
+    async def in_trash(ino: int) -> int:
+        opened = await answer(fs.listings.opendir(ino, USER))
+        items = [one for one in await answer(fs.listings.readdir(ino, opened.fh, 0, plus=True)) if one.name.strip(b".")]
+        fs.listings.releasedir(ino, opened.fh)
+        return sum([await in_trash(one.ino) if one.attr.inode_flags & TRASH else 1 for one in items])
+
+    async with scene(tmp_path, trash_days=1) as made:
+        fs = made.one.fs
+        await made.one.mkdir("d")
+        for count in (1, 2):
+            await made.one.write("d/f", DATA)  # its pack holds the removal back
+            await made.one.unlink("d/f")
+            assert await in_trash(await made.one.ino(".trash")) == count

@@ -8,6 +8,7 @@ for the real ones before it checks a permission. Without a kernel, the lookup it
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import time
@@ -16,8 +17,8 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
-from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
@@ -41,7 +42,8 @@ _Show = Callable[[Volume, Any], Any]
 _PARTS: Final = PART_OF | {"clone": "names", "link_over": "names", "open_own": "io", "by_name": "listings"}
 #: Calls with a second inode, and its place among the arguments after the first.
 _SECOND: Final = {"link": 0, "clone": 0, "link_over": 0, "rename": 1, "copy_range": 2}
-_MOVERS_MAX: Final = 4096
+
+_log = get_logger(__name__)
 
 
 def _method(client: VolumeClient, name: str) -> Any:
@@ -69,7 +71,6 @@ class Junctions:
         self.check_lease, self.lease_left_s = first.check_lease, first.lease_left_s
         self._top = top
         self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
-        self._moves: Recent[int, tuple[Volume, Volume]] = Recent(_MOVERS_MAX)  # by thread: from where to where
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
@@ -148,8 +149,8 @@ class Junctions:
         other, _, rest[at] = await self.volumes.reach(rest[at])
         first = await self.volumes.reach(ino)
         if first[0] is not other:
-            if name == "rename":
-                self._moves.put(rest[-1].pid, (first[0], other))
+            if name == "rename" and (moved := await self._ino_of(ino, rest[0], rest[-1])):
+                self.volumes.set_move(moved, other)
             raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
         return await result_of(self._call_at(first, name, _unchanged, *rest))
 
@@ -197,19 +198,42 @@ class Junctions:
         return found
 
     def _remove(self, call: str, parent: int, name: bytes, caller: Caller) -> Any:
-        """After EXDEV, `mv` copies all, and then removes. Its first removal waits for the copy, or a crash could lose both."""
-        if (move := self._moves.get(caller.pid)) is None:
+        if not self.volumes.moves:
             return self._call(call, _unchanged, parent, name, caller)
-        return self._call_later(self._after_copy(caller.pid, move, parent), call, _unchanged, [name, caller], {})
+        return self._remove_after_copy(call, parent, name, caller)
 
-    async def _after_copy(self, pid: int, move: tuple[Volume, Volume], parent: int) -> tuple[Volume, VolumeClient, int]:
-        source, target = move
-        if (await self.volumes.reach(parent))[0] is source:
-            if target.client is not None:  # a closed volume has no unsaved changes
-                await result_of(target.client.meta.drained())
-            if self._moves.get(pid) is move:
-                self._moves.drop(pid)
-        return await self.volumes.reach(parent)
+    async def _remove_after_copy(self, call: str, parent: int, name: bytes, caller: Caller) -> None:
+        """After EXDEV, `mv` copies a tree, and then removes it. Each removal in that tree waits until the copy is durable, or a
+        crash could lose both. It fails if the volume of the copy has refused a change."""
+        volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
+        if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
+            for target in unsaved & {*map(volumes.moves.get, (ino, *await self._way_up(parent, self.root)))}:
+                meta = (await volumes.client_of(target)).meta
+                await result_of(meta.drained())
+                if meta.router is not None and meta.router.has_loss():
+                    why = f"its copy in volume {target.name!r} may have been set aside; see the log, then sync the mount point"
+                    _log.error(f"a moved file is not removed: {why}")
+                    raise FsError(errno.EIO, why)
+        await result_of(self._call(call, _unchanged, parent, name, caller))
+        if ino in volumes.moves:
+            volumes.set_move(ino, None)
+
+    async def _ino_of(self, parent: int, name: bytes, caller: Caller) -> int:
+        """0 if the name does not exist."""
+        found: Attr | None = await result_of(self._call("lookup", self._show_entry, parent, name, caller))
+        return 0 if found is None else found.ino
+
+    async def _way_up(self, ino: int, top: int) -> list[int]:
+        """A directory, and those above it up to `top`."""
+        found: dict[int, None] = {}
+        while ino and ino not in found and top not in found:
+            found[ino] = None
+            if (junction := self.volumes.junctions.get(ino)) is not None:
+                await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
+                ino = junction.above.shown(parent_of(junction.attr))
+            elif ino != top:
+                ino = self.volumes.homes.of(ino).shown(parent_of(await result_of(self.attributes.getattr(ino, None))))
+        return list(found)
 
     def _getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
         """Commands ask for these two, to find the volume of a path (config/target.py)."""
@@ -347,10 +371,28 @@ class Junctions:
         return self._call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
-        """That of the root covers all volumes: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not send."""
+        """It covers the volumes below the directory too: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not
+        send, and any directory can be the mount point of a bind mount."""
         if self._is_routing and ino == self.root:
             return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
+        if self._is_routing and (unsaved := self.volumes.unsaved() - {self.volumes.top}):
+            return self._sync_below(ino, fh, unsaved)
         return self._call_on_directory("fsyncdir", _unchanged, ino, fh)
+
+    async def _sync_below(self, ino: int, fh: int, unsaved: set[Volume]) -> None:
+        home = (await self.volumes.reach(ino))[0]
+        top = self.root if home is self.volumes.top else home.shown(home.root)
+
+        async def sync(volume: Volume) -> None:
+            entrances = [one.junction for one in volume.way_up() if one.junction is not None and one.junction.above is home]
+            if entrances and ino in await self._way_up(entrances[0].attr.ino, top):
+                client = await self.volumes.client_of(volume)
+                await result_of(client.operations.fsyncdir(client.files.root, fh))
+
+        own = result_of(self._call_on_directory("fsyncdir", _unchanged, ino, fh))
+        for outcome in await asyncio.gather(own, *map(sync, unsaved), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
 
     async def syncfs(self) -> None:
         if self._is_routing:

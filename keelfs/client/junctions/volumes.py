@@ -33,6 +33,7 @@ from keelfs.core.inode.junctions import TARGET
 OPEN_MAX: Final = 32
 IDLE_S: Final = 300.0
 RETRY_S: Final = 1.0  # calls get the error of a failed opening for so long
+MOVES_MAX: Final = 4096
 _LOOK_S: Final = 5.0
 #: Not ENOENT for a missing volume: rsync and rm would take that for a file that has just been removed.
 _ERRNO: Final[dict[int, int]] = {
@@ -123,6 +124,9 @@ class TreeLog:
     def junction(self, ino: int, junction: Junction | None) -> None:
         """A junction is new, or shows another volume. None: it is gone."""
 
+    def move(self, ino: int, target: Volume | None) -> None:
+        """See AttachedVolumes.set_move."""
+
     def homes(self, volume: Volume, number: int, bitmap: int) -> None:
         """An inode in this bitmap of Homes is shown, perhaps not for the first time."""
 
@@ -134,6 +138,7 @@ class AttachedVolumes:
         self.top = Volume(top.meta.url.volume, top)
         self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
+        self.moves: dict[int, Volume] = {}  # see `set_move`; oldest first
         self.open: dict[Volume, VolumeClient] = {}  # without the top
         self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
@@ -166,6 +171,21 @@ class AttachedVolumes:
         else:
             self.junctions[ino] = junction
         self.log.junction(ino, junction)
+
+    def set_move(self, ino: int, target: Volume | None) -> None:
+        """A program is about to copy a file or a tree to another volume, and then to remove it. None: it has."""
+        self.moves.pop(ino, None)
+        if target is not None:
+            self.moves[ino] = target
+        self.log.move(ino, target)
+        if len(self.moves) > MOVES_MAX:
+            self.set_move(next(iter(self.moves)), None)
+
+    def unsaved(self) -> set[Volume]:
+        """The volumes with changes that are not durable, or with a loss that no fsync of their root has reported."""
+        clients = zip((self.top, *self.open), self.clients(), strict=True)
+        found = {volume for volume, one in clients if one.meta.router is not None and not one.meta.router.is_settled()}
+        return found.union(map(self.named, self.log.unsaved()))
 
     def named(self, name: str) -> Volume:
         return self._by_name.setdefault(name, Volume(name))

@@ -40,6 +40,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
+        self.listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
@@ -176,6 +177,9 @@ class HeldDirectories:
         self.state.drop(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
+        while self.listed_trash:  # the service would invalidate them only when it has the change
+            self.invalidate(listed := self.listed_trash.pop())
+            self._link.events.notification.emit(pb.Notification(inval_directory=pb.InvalDirectory(ino=listed)))
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 

@@ -417,7 +417,12 @@ class Journal:
     @property
     def is_settled(self) -> bool:
         """Whether all changes are durable, and any loss has been reported, also at the root."""
-        return not self._order and self._unreported.isdisjoint((ANY, self._link.attachment.root))
+        return not self._order and not self.has_loss
+
+    @property
+    def has_loss(self) -> bool:
+        """Whether changes were set aside or lost, and no fsync of the root has reported that."""
+        return not self._unreported.isdisjoint((ANY, self._link.attachment.root))
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
         """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and

@@ -28,6 +28,7 @@ from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
 from keelfs.core.inode import ancestors
+from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
 from keelfs.core.snapshots import namespace
 from keelfs.protocol.wire import encode_success
@@ -71,6 +72,9 @@ class Router:
 
     def is_settled(self) -> bool:
         return self.journal.is_settled
+
+    def has_loss(self) -> bool:
+        return self.journal.has_loss
 
     def drained(self) -> asyncio.Future[None] | None:
         return self.journal.reached(self.journal.last)
@@ -159,7 +163,14 @@ class Router:
     def _ask(self, request: pb.Request, tick: int) -> _Answer:
         answer = self._link.sender.send(request, change=False)
         answer.add_done_callback(partial(self._correct, tick))
+        if request.HasField("readdir"):
+            answer.add_done_callback(self._note_trash)
         return answer
+
+    def _note_trash(self, listing: _Answer) -> None:
+        attr = None if listing.cancelled() or listing.exception() is not None else Attr(listing.result().attr)
+        if attr is not None and attr.inode_flags & TRASH:
+            self.held.listed_trash.add(attr.ino)
 
     def _correct(self, tick: int, answer: _Answer) -> None:
         """Replace the attributes of local inodes in an answer: the service may not have the newest ones.
