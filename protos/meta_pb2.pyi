@@ -322,6 +322,7 @@ class Attached(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
+    LEASED_UNTIL_FIELD_NUMBER: _builtins.int
     CACHED_OPENS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
@@ -347,6 +348,8 @@ class Attached(_message.Message):
     ttl_ms: _builtins.int
     """a session silent for this long is expired"""
     resumed: _builtins.bool
+    leased_until: _builtins.int
+    """the version of the session's last change under a lease that was not late"""
     cached_opens: _builtins.bool
     """the client may open files for reading first, and send Open afterwards"""
     snapshot: _builtins.int
@@ -388,6 +391,7 @@ class Attached(_message.Message):
         settings_json: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
         resumed: _builtins.bool = ...,
+        leased_until: _builtins.int = ...,
         cached_opens: _builtins.bool = ...,
         snapshot: _builtins.int = ...,
         protocol: _builtins.int = ...,
@@ -407,7 +411,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "leader", b"leader", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "leader", b"leader", "lease_s", b"lease_s", "leased_until", b"leased_until", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

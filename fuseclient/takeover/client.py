@@ -6,10 +6,11 @@ To the servers, a takeover is a lost connection: the session comes back, names i
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
@@ -22,6 +23,7 @@ from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSessi
 from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
@@ -41,7 +43,8 @@ class RecordedSession(Session):
     """Until a change is submitted, its `id` is the number of the kernel's request, or 0.
 
     `is_on_trial`: a new holder may have been given other servers than the mount's. That they do not know the session must cost
-    no lock, so until the first attach an expiry is not recorded. `was_dormant`: the session has expired in this process."""
+    no lock, so until the first attach only the attempt to wake it is recorded. `was_dormant`: the session has expired, and no
+    earlier worker has dealt with that."""
 
     def __init__(self, records: VolumeRecords, *, is_on_trial: bool) -> None:
         super().__init__(FrameLimits())
@@ -49,11 +52,13 @@ class RecordedSession(Session):
         self._is_on_trial = is_on_trial
         self._records = records
         self._changes = records.changes
+        self._unrecorded: set[int] = set()  # files with inherited writes, whose conditions wait for the next attach
 
     def restore(self, saved: SavedSession) -> list[tuple[pb.Request, _Answer]]:
         """Continue a session of an earlier worker. Returns its unanswered changes, which are queued again."""
         self.id, self.secret = saved.number, saved.secret
         sent, queued = self._changes.sent, []
+        self._conditions = {ino: seen for ino, (seen, _) in self._records.conditions.items()}
         for seq, change in sorted(sent.items()):
             self._last_seq = seq - 1
             queued.append((change.request, super().submit(change.request, change=True)))
@@ -72,6 +77,10 @@ class RecordedSession(Session):
     def accepted(self, attached: pb.Attached) -> None:
         if self.was_dormant and self._is_on_trial:
             self._records.lose_locks()
+        # Under a lease, writes were recorded before the service gave versions to the changes that came before them.
+        self._set_conditions({ino: max(self._conditions.get(ino, 0), attached.leased_until) for ino in self._unrecorded})
+        self._unrecorded.clear()
+        self._records.end_waking()
         self._is_on_trial = False
         super().accepted(attached)
         if self._changes.session is None:
@@ -79,9 +88,26 @@ class RecordedSession(Session):
 
     def expire(self, error: FsError) -> None:
         self.was_dormant = True
+        self._records.begin_waking()
         if not self._is_on_trial:
             self._records.lose_locks()
+        inherited = self._records.writes.inherited
+        self._unrecorded = inherited.keys() - self._records.conditions.keys()
+        super().make_conditional({ino: max(inherited[ino].version() >> VERSION_SHIFT, 1) for ino in self._unrecorded})
         super().expire(error)
+
+    def make_conditional(self, conditions: dict[int, int]) -> None:
+        """The stricter of two conditions stays: a successor has read newer versions than the writes were based on."""
+        self._set_conditions({ino: min(seen, self._conditions.get(ino, seen)) for ino, seen in conditions.items()})
+
+    def _set_conditions(self, conditions: dict[int, int]) -> None:
+        for ino, seen in conditions.items():
+            self._records.set_condition(ino, seen)
+        super().make_conditional(conditions)
+
+    def make_unconditional(self, ino: int) -> None:
+        self._records.drop_condition(ino)
+        super().make_unconditional(ino)
 
     def submit(
         self,
@@ -117,6 +143,7 @@ class RecordedSession(Session):
     def end(self, error: FsError, *, go_on: bool = False) -> None:
         seqs = {number: pending.seq for number, pending in self._pending.items()}
         uniques = self._records.end_session()
+        self._unrecorded.clear()
         super().end(error, go_on=go_on)
         for number, pending in self._pending.items():
             if pending.seq:  # moved on to the next session
@@ -196,6 +223,9 @@ class WorkerSession:
         self._is_attached = False
         if self._router is not None:
             self._record_leases(self._router)
+        self._was_waking = records.waking_slot is not None
+        if self._was_waking:  # the session may be open again, without its locks
+            self.session.expire(FsError(errno.EIO, "the session with the metadata service has expired"))
 
     async def attach(self) -> None:
         """If the records have a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
@@ -205,7 +235,12 @@ class WorkerSession:
         if self._saved is None:
             await self.meta.connector.start()
         else:
-            await self.meta.connector.resume(self._saved.volume_id, self._saved.root, needs_session=self._is_on_trial)
+            try:
+                await self.meta.connector.resume(self._saved.volume_id, self._saved.root, needs_session=self._is_on_trial)
+            except ClientError:
+                if self._is_on_trial and not self._was_waking:  # the servers have refused to wake the session
+                    self._records.end_waking()
+                raise
             asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, self._created)
         self._is_attached = True
 

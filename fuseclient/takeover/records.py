@@ -53,6 +53,8 @@ class VolumeRecords:
         self.handles: dict[int, OpenHandle] = {}
         self.locks: dict[Key, dict[int, int]] = {}  # the slots by handle
         self.waits: dict[int, int] = {}  # the slots by seq
+        self.conditions: dict[int, tuple[int, int]] = {}  # `Request.seen` and the slot, by inode
+        self.waking_slot: int | None = None
         self._load(found)
         #: What earlier workers held, even if the session turns out to be over.
         self.inherited_locks = [(key, fh) for key, handles in self.locks.items() for fh in handles]
@@ -74,6 +76,8 @@ class VolumeRecords:
             kinds.LOCK: self._load_lock,
             kinds.WAIT: self._load_wait,
             kinds.LOSS: self._load_loss,
+            kinds.WAKING: self._load_waking,
+            kinds.CONDITION: self._load_condition,
         }
         for record in found:
             if record.kind in loaders:
@@ -98,12 +102,23 @@ class VolumeRecords:
     def _load_loss(self, record: Record) -> None:
         self.changes.loss_slot = record.slot
 
+    def _load_waking(self, record: Record) -> None:
+        self.waking_slot = record.slot
+
+    def _load_condition(self, record: Record) -> None:
+        ino, seen = kinds.CONDITION_HEAD.unpack(record.head)
+        self.drop_condition(ino)
+        self.conditions[ino] = seen, record.slot
+
     def end_session(self) -> dict[int, int]:
         """Drop what belongs to the session. Handles that lose writes or locks go first: a successor refuses writes through a
         handle that it does not know (invariant T6). Returns the kernel's request for each unanswered seq."""
         uniques = self.changes.end_session()
         self.lose_writes({file.ino for file in self.writes.files})
         self.lose_locks()
+        self.end_waking()
+        for ino in list(self.conditions):
+            self.drop_condition(ino)
         return uniques
 
     def lose_locks(self) -> None:
@@ -119,6 +134,26 @@ class VolumeRecords:
             self.closed(fh)
         for file in [file for file in self.writes.files if file.ino in inodes]:
             file.stored(file.mark)
+
+    # --- an expired session
+
+    def begin_waking(self) -> None:
+        if self.waking_slot is None:
+            self.waking_slot = self.slots.put(kinds.WAKING, self.slots.next_order(), b"")
+
+    def end_waking(self) -> None:
+        if self.waking_slot is not None:
+            self.slots.drop(self.waking_slot)
+            self.waking_slot = None
+
+    def set_condition(self, ino: int, seen: int) -> None:
+        slot = self.slots.put(kinds.CONDITION, self.slots.next_order(), kinds.CONDITION_HEAD.pack(ino, seen))
+        self.drop_condition(ino)
+        self.conditions[ino] = seen, slot
+
+    def drop_condition(self, ino: int) -> None:
+        if ino in self.conditions:
+            self.slots.drop(self.conditions.pop(ino)[1])
 
     # --- open files
 

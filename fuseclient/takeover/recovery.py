@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.client.attr import times_of
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
@@ -45,12 +44,17 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
     for file in opened:
         try:
             await _write_again(records.writes, file)
-            if worker.session.was_dormant and file.dirty and times_of(file.attr)[1] > file.data.mtime_ns:
-                files.reopening.forsake(file, fences=True)  # another mount has written it since: set the data aside
         except FsError as error:
             _lose(records, file.ino, error)
             file.losses += 1
     records.writes.inherited.clear()
+    if worker.session.was_dormant and worker.session.id == worker.inherited_id:
+        files.reset(DORMANT)
+    else:
+        for file in [one for one in opened if one.ino in records.conditions]:
+            files.reopening.rescue(file)
+    for ino in records.conditions.keys() - {file.ino for file in opened}:
+        worker.session.make_unconditional(ino)
     locking = {(key.ino, fh) for key, fh in records.inherited_locks if fh in records.locks.get(key, ())}
     for ino, fh in locking | released:
         if fh not in records.handles:  # closed, but not released yet
@@ -79,8 +83,6 @@ def _open(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attr
         files.locks.adopt(key, fh)
     if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended
         files.reset(EXPIRED)
-    elif worker.session.was_dormant:
-        files.reset(DORMANT)
     return opened
 
 

@@ -61,6 +61,7 @@ class RecordedVolume(VolumeLog):
         assert session is not None
         records.writes.encrypt_with(keyring.data_keys.values())
         records.writes.store = data.store
+        records.writes.version_of = lambda ino: file.version if (file := files.cache.files.get(ino)) is not None else 0
         files.locks.log = records
         session.repeated.drop_caches = files.cache.forget_all
         if self.continues:

@@ -32,7 +32,8 @@ _NO_OFFSET: Final = -1  # of a record that only sets the mtime
 
 
 class RecordedWrite(NamedTuple):
-    """`offset`: where this worker has put the data; that of an append differs between workers."""
+    """`offset`: where this worker has put the data; that of an append differs between workers. `version`: of the file,
+    as the mount knew it."""
 
     order: int
     slot: int
@@ -40,6 +41,7 @@ class RecordedWrite(NamedTuple):
     offset: int
     unique: int
     mtime_ns: int
+    version: int
     append: bool
     kill_priv: bool
     wrapped_key: bytes = b""
@@ -55,11 +57,12 @@ class WriteSpace:
 
 
 class RecordedWrites:
-    """The writes of a volume. `store` flushes all its files."""
+    """The writes of a volume. `store` flushes all its files. `version_of`: an open file."""
 
     def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace) -> None:
         self.slots = slots
         self.store: Callable[[], Coroutine[None, None, object]] | None = None
+        self.version_of: Callable[[int], int] = lambda ino: 0
         self.files: set[FileWrites] = set()  # those with records
         self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
         self.replaying: RecordedWrite | None = None
@@ -74,13 +77,13 @@ class RecordedWrites:
         self._storing: asyncio.Task[object] | None = None
 
     def load(self, record: Record) -> None:
-        ino, offset, unique, mtime_ns, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
+        ino, offset, unique, mtime_ns, version, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
         key = record.head[kinds.WRITE_HEAD.size :]
         size = len(self.slots.data(record.slot)) - (cipher.TAG_BYTES if key else 0)
         if ino not in self.inherited:
             self.inherited[ino] = self.file(ino)
         self.inherited[ino].add(
-            RecordedWrite(record.order, record.slot, size, offset, unique, mtime_ns, append, kill_priv, key)
+            RecordedWrite(record.order, record.slot, size, offset, unique, mtime_ns, version, append, kill_priv, key)
         )
         self._space.used += size + _EXTRA_BYTES
         self._fresh_bytes += size + _EXTRA_BYTES
@@ -151,10 +154,10 @@ class FileWrites:
         if writes.replaying is not None:
             self.add(writes.replaying._replace(offset=offset))
             return None
-        order, unique = writes.slots.next_order(), CURRENT.get()
-        head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, append, kill_priv)
+        order, unique, version = writes.slots.next_order(), CURRENT.get(), writes.version_of(self.ino)
+        head = kinds.WRITE_HEAD.pack(self.ino, offset, unique, mtime_ns, version, append, kill_priv)
         slot = writes.put(order, head, data)
-        self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, append, kill_priv))
+        self.add(RecordedWrite(order, slot, len(data), offset, unique, mtime_ns, version, append, kill_priv))
         return writes.grown(len(data))
 
     def dated(self, mtime_ns: int) -> None:
@@ -186,6 +189,10 @@ class FileWrites:
             self._all.drop(queue.popleft())
         if not any(self._queues):
             self._all.files.discard(self)
+
+    def version(self) -> int:
+        """Of the file at its last write."""
+        return max((queue[-1].version for queue in self._queues if queue), default=0)
 
     def oldest(self) -> RecordedWrite | None:
         return min((queue[0] for queue in self._queues if queue), default=None)

@@ -398,6 +398,12 @@ def session(txn: ReadTxn, number: int) -> Session | None:
     return codec.decode_session(number, value, found.seq)._replace(dormant=found.dormant)
 
 
+def leased_until(txn: ReadTxn, session: int) -> int:
+    """See codec.Acked."""
+    acked = txn.get(keys.session_acked(session))
+    return 0 if acked is None else codec.decode_acked(acked).leased_until
+
+
 def sessions(txn: ReadTxn) -> Iterator[Session]:
     """All open and dormant sessions whose records are sound, by number."""
     return _sound(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from keelfs.base.bounded import Recent
-from keelfs.core import codec, footprint, keys, reads
+from keelfs.core import footprint, reads
 from keelfs.core.entry import RENAME_EXCHANGE, Result
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
@@ -59,8 +59,7 @@ class Conflicts:
 
     def is_rewritten(self, session: int, request: meta_pb2.Request, inode: Inode) -> bool:
         """Whether another mount has written the file."""
-        acked = self._txn.get(keys.session_acked(session)) if request.at_ns else None
-        leased_until = 0 if acked is None else codec.decode_acked(acked).leased_until
+        leased_until = reads.leased_until(self._txn, session) if request.at_ns else 0
         return inode.is_reg and inode.data_version > max(request.seen, leased_until, self._own.get((session, inode.ino)) or 0)
 
     def _of_name(self, session: int, request: meta_pb2.Request, kind: str, inode: Inode) -> str:

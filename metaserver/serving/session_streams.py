@@ -509,7 +509,7 @@ class SessionStreams:
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
         attached.ttl_ms = int(self._sessions.ttl_s * 1000)
-        attached.resumed = resumed
+        attached.resumed, attached.leased_until = resumed, reads.leased_until(self._txn, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
         attached.creates_files = stream.leases and formats.of_state(self._txn) >= formats.BATCHES
@@ -542,7 +542,10 @@ class SessionStreams:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
-        session.is_searching = False
+        if session.is_searching:
+            session.is_searching = False
+            self._open_files.confirm(session.id)
+            self._sessions.listed(session)
         stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else session.lease_s)
         if (forwarded := self._forwarded.get(stream)) is not None:
             forwarded.hear(frame)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+import keelfs
 from keelfs.fuseclient.takeover.driver import TRIES_MAX
 from tests.cluster import Cluster
 from tests.takeover.held import Held, children, mounted, require_clean
@@ -174,20 +175,25 @@ def test_a_pause_beyond_the_session_loses_only_locks(home: Path) -> None:
     with Cluster(home, options=("--session-ttl", "120s")) as cluster:
         cluster.start()
         with mounted(mount := Held(cluster, "expired")):
-            clean, dirty, locked = (os.open(mount.path / name, os.O_CREAT | os.O_RDWR) for name in "abc")
+            clean, dirty, locked, shared = (os.open(mount.path / name, os.O_CREAT | os.O_RDWR) for name in "abcd")
             os.fsync(clean)
             fcntl.flock(locked, fcntl.LOCK_EX)
             os.write(dirty, b"late")
+            os.write(shared, b"mine")
             with mount.pause():
                 restart(cluster, "1s")
                 wait_for(lambda: "session expired" in cluster.log("n1"), "the session to expire")
                 restart(cluster, "120s")
+                with keelfs.Volume(cluster.url) as other:
+                    other.write_bytes("d", b"theirs")
+                    other.utime("d", (1, 1))  # no time shows that this is the newer write
+            wait_for(lambda: [one.read_bytes() for one in mount.path.glob("d.set-aside-*")] == [b"miners"], "the copy")
             mount.crash()  # the next worker must know of the loss, too
             os.fsync(dirty)
             with pytest.raises(OSError, check=is_eio):
                 os.write(locked, b"x")
             os.write(clean, b"kept")
-            for fd in (clean, dirty, locked):
+            for fd in (clean, dirty, locked, shared):
                 with contextlib.suppress(OSError):
                     os.close(fd)
-            assert [(mount.path / name).read_bytes() for name in "abc"] == [b"kept", b"late", b""]
+            assert [(mount.path / name).read_bytes() for name in "abcd"] == [b"kept", b"late", b"", b"theirs"]

@@ -47,6 +47,11 @@ class Reopening:
         if wakes and self.aside_files is not None:
             self.aside_files.meta.make_conditional(conditions)
 
+    def rescue(self, file: OpenFile) -> None:
+        """Commit data that was written before the session expired, or set it aside. Another process has woken the session."""
+        file.opens += 1
+        self._cache.run_in_background(self._revive(file, ""), f"opening inode {file.ino} again")
+
     def suspend(self, ino: int) -> OpenFile | None:
         """If the file is open, keep its written data from being committed or discarded until `resume`."""
         file = self._files.get(ino)
