@@ -39,6 +39,7 @@ NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.
 REPLACING: Final = frozenset(("setattr", "setxattr", "removexattr", "set_flags"))
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
+_CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
 
 class Fields(NamedTuple):
@@ -68,8 +69,8 @@ FIELDS: Final[dict[str, Fields]] = {
     "repack": Fields(),  # has a list of inodes
     "create_files": Fields(parents=("parent",), batch="files"),
 }
-#: Changes of inodes that only the service can make.
-REMOTE: Final = frozenset(("clone", "compact_chunk", "repack"))
+#: Changes of inodes that only the service can make. A copy has no data that a mount could set aside if it came late.
+REMOTE: Final = frozenset(("clone", "copy_range", "compact_chunk", "repack"))
 #: Requests that make an inode.
 CREATING: Final = frozenset(("create", "mkdir", "mknod", "symlink", "tmpfile"))
 #: Changes that name an inode and leave it as it is.
@@ -155,6 +156,18 @@ def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
     elif (value := txn.get(keys.xattr(inode.ino, message.name[:NAME_MAX]))) is None:
         return b"none"
     return hashlib.sha256(value).digest()[:8]
+
+
+def overwrites(kind: str, message: Any) -> bool:
+    """Whether a change from a journal replaces the contents or the mtime of the file that it names. An append does not."""
+    if kind == "commit_slices":
+        return not message.append
+    return kind == "fallocate" or (kind == "setattr" and bool(message.valid & _CONTENTS))
+
+
+def written(kind: str, message: Any) -> list[int]:
+    """The files that such a change makes or overwrites. If it succeeds, no other mount had written them unnoticed."""
+    return [message.ino] if overwrites(kind, message) else new_inodes(kind, message)
 
 
 def find(txn: ReadTxn, ino: int) -> Inode | None:

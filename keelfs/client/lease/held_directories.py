@@ -25,7 +25,6 @@ from keelfs.core import footprint
 from keelfs.core.cluster import formats
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
@@ -41,6 +40,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
+        self.listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
@@ -177,6 +177,9 @@ class HeldDirectories:
         self.state.drop(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
+        while self.listed_trash:  # the service would invalidate them only when it has the change
+            self.invalidate(listed := self.listed_trash.pop())
+            self._link.events.notification.emit(pb.Notification(inval_directory=pb.InvalDirectory(ino=listed)))
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 
@@ -203,7 +206,7 @@ class HeldDirectories:
     def reset(self, *, connected: bool) -> None:
         """A stream has ended or begun. The service recalls everything on the new one."""
         self._stream = object() if connected else None
-        self.journal.leases_ended(self.state.version >> VERSION_SHIFT)
+        self.journal.leases_ended()
         self.state.clear()
         self.gate = self.journal.last
 
