@@ -436,6 +436,7 @@ class ControllerServiceCapability(_message.Message):
             UNKNOWN: ControllerServiceCapability.RPC._Type.ValueType  # 0
             CREATE_DELETE_VOLUME: ControllerServiceCapability.RPC._Type.ValueType  # 1
             CREATE_DELETE_SNAPSHOT: ControllerServiceCapability.RPC._Type.ValueType  # 5
+            LIST_SNAPSHOTS: ControllerServiceCapability.RPC._Type.ValueType  # 6
             CLONE_VOLUME: ControllerServiceCapability.RPC._Type.ValueType  # 7
             EXPAND_VOLUME: ControllerServiceCapability.RPC._Type.ValueType  # 9
             SINGLE_NODE_MULTI_WRITER: ControllerServiceCapability.RPC._Type.ValueType  # 13
@@ -445,6 +446,7 @@ class ControllerServiceCapability(_message.Message):
         UNKNOWN: ControllerServiceCapability.RPC.Type.ValueType  # 0
         CREATE_DELETE_VOLUME: ControllerServiceCapability.RPC.Type.ValueType  # 1
         CREATE_DELETE_SNAPSHOT: ControllerServiceCapability.RPC.Type.ValueType  # 5
+        LIST_SNAPSHOTS: ControllerServiceCapability.RPC.Type.ValueType  # 6
         CLONE_VOLUME: ControllerServiceCapability.RPC.Type.ValueType  # 7
         EXPAND_VOLUME: ControllerServiceCapability.RPC.Type.ValueType  # 9
         SINGLE_NODE_MULTI_WRITER: ControllerServiceCapability.RPC.Type.ValueType  # 13
@@ -1265,6 +1267,100 @@ class DeleteSnapshotResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteSnapshotResponse: _TypeAlias = DeleteSnapshotResponse  # noqa: Y015
+
+@_typing.final
+class ListSnapshotsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class SecretsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    MAX_ENTRIES_FIELD_NUMBER: _builtins.int
+    STARTING_TOKEN_FIELD_NUMBER: _builtins.int
+    SOURCE_VOLUME_ID_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
+    max_entries: _builtins.int
+    """0 = not given"""
+    starting_token: _builtins.str
+    source_volume_id: _builtins.str
+    snapshot_id: _builtins.str
+    @_builtins.property
+    def secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        max_entries: _builtins.int = ...,
+        starting_token: _builtins.str = ...,
+        source_volume_id: _builtins.str = ...,
+        snapshot_id: _builtins.str = ...,
+        secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_entries", b"max_entries", "secrets", b"secrets", "snapshot_id", b"snapshot_id", "source_volume_id", b"source_volume_id", "starting_token", b"starting_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSnapshotsRequest: _TypeAlias = ListSnapshotsRequest  # noqa: Y015
+
+@_typing.final
+class ListSnapshotsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Entry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        SNAPSHOT_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def snapshot(self) -> Global___Snapshot: ...
+        def __init__(
+            self,
+            *,
+            snapshot: Global___Snapshot | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["snapshot", b"snapshot"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_TOKEN_FIELD_NUMBER: _builtins.int
+    next_token: _builtins.str
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListSnapshotsResponse.Entry]: ...
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___ListSnapshotsResponse.Entry] | None = ...,
+        next_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "next_token", b"next_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListSnapshotsResponse: _TypeAlias = ListSnapshotsResponse  # noqa: Y015
 
 @_typing.final
 class GetSnapshotRequest(_message.Message):

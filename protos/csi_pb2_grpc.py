@@ -227,6 +227,11 @@ class ControllerStub:
                 request_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
                 _registered_method=True)
+        self.ListSnapshots = channel.unary_unary(
+                '/csi.v1.Controller/ListSnapshots',
+                request_serializer=keelfs_dot_protos_dot_csi__pb2.ListSnapshotsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_csi__pb2.ListSnapshotsResponse.FromString,
+                _registered_method=True)
         self.GetSnapshot = channel.unary_unary(
                 '/csi.v1.Controller/GetSnapshot',
                 request_serializer=keelfs_dot_protos_dot_csi__pb2.GetSnapshotRequest.SerializeToString,
@@ -279,6 +284,12 @@ class ControllerServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListSnapshots(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetSnapshot(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -322,6 +333,11 @@ def add_ControllerServicer_to_server(servicer, server):
                     servicer.DeleteSnapshot,
                     request_deserializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.SerializeToString,
+            ),
+            'ListSnapshots': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListSnapshots,
+                    request_deserializer=keelfs_dot_protos_dot_csi__pb2.ListSnapshotsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_csi__pb2.ListSnapshotsResponse.SerializeToString,
             ),
             'GetSnapshot': grpc.unary_unary_rpc_method_handler(
                     servicer.GetSnapshot,
@@ -518,6 +534,33 @@ class Controller:
             '/csi.v1.Controller/DeleteSnapshot',
             keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotRequest.SerializeToString,
             keelfs_dot_protos_dot_csi__pb2.DeleteSnapshotResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListSnapshots(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/csi.v1.Controller/ListSnapshots',
+            keelfs_dot_protos_dot_csi__pb2.ListSnapshotsRequest.SerializeToString,
+            keelfs_dot_protos_dot_csi__pb2.ListSnapshotsResponse.FromString,
             options,
             channel_credentials,
             insecure,

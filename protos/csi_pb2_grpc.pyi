@@ -81,6 +81,7 @@ class ControllerStub:
     ValidateVolumeCapabilities: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ValidateVolumeCapabilitiesRequest, _csi_pb2.ValidateVolumeCapabilitiesResponse]
     CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_csi_pb2.CreateSnapshotRequest, _csi_pb2.CreateSnapshotResponse]
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_csi_pb2.DeleteSnapshotRequest, _csi_pb2.DeleteSnapshotResponse]
+    ListSnapshots: _grpc.UnaryUnaryMultiCallable[_csi_pb2.ListSnapshotsRequest, _csi_pb2.ListSnapshotsResponse]
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_csi_pb2.GetSnapshotRequest, _csi_pb2.GetSnapshotResponse]
 
 @_typing.type_check_only
@@ -93,6 +94,7 @@ class ControllerAsyncStub(ControllerStub):
     ValidateVolumeCapabilities: _aio.UnaryUnaryMultiCallable[_csi_pb2.ValidateVolumeCapabilitiesRequest, _csi_pb2.ValidateVolumeCapabilitiesResponse]  # type: ignore[assignment]
     CreateSnapshot: _aio.UnaryUnaryMultiCallable[_csi_pb2.CreateSnapshotRequest, _csi_pb2.CreateSnapshotResponse]  # type: ignore[assignment]
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_csi_pb2.DeleteSnapshotRequest, _csi_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
+    ListSnapshots: _aio.UnaryUnaryMultiCallable[_csi_pb2.ListSnapshotsRequest, _csi_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_csi_pb2.GetSnapshotRequest, _csi_pb2.GetSnapshotResponse]  # type: ignore[assignment]
 
 class ControllerServicer(metaclass=_abc_1.ABCMeta):
@@ -144,6 +146,13 @@ class ControllerServicer(metaclass=_abc_1.ABCMeta):
         request: _csi_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_csi_pb2.DeleteSnapshotResponse, _abc.Awaitable[_csi_pb2.DeleteSnapshotResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def ListSnapshots(
+        self,
+        request: _csi_pb2.ListSnapshotsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_csi_pb2.ListSnapshotsResponse, _abc.Awaitable[_csi_pb2.ListSnapshotsResponse]]: ...
 
     @_abc_1.abstractmethod
     def GetSnapshot(

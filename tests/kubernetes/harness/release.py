@@ -35,7 +35,8 @@ class Release:
 
     def install(self, values: Json | None = None) -> None:
         """Install or upgrade with VALUES and these, and wait until everything is ready. Earlier values are forgotten."""
-        snapshots.install(self.cluster)
+        if (VALUES | (values or {}))["snapshotClass"] == {"enabled": True}:
+            snapshots.install(self.cluster)
         self.cluster.new_namespace(self.namespace.name)
         self.namespace.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket"}, "stringData": S3_KEYS})
         usual = self.cluster.site.directory / "values.json"

@@ -11,6 +11,7 @@ SNAPSHOT_CLASS: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotClass", "volum
 CONTENT: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotContent", "volumesnapshotcontents")
 
 CONTENT_FINALIZER: Final = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"
+BEING_CREATED: Final = "snapshot.storage.kubernetes.io/volumesnapshot-being-created"
 BEING_DELETED: Final = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted"
 SECRET_OF_CONTENT: Final = "snapshot.storage.kubernetes.io/deletion-secret-"
 
@@ -21,6 +22,13 @@ def at(one: Json | None, *keys: str) -> Any:
     for key in keys:
         found = found.get(key) if found else None
     return found
+
+
+def binary_quantity(size: int) -> str:
+    """Bytes in the largest binary unit that divides them."""
+    units = ("", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei")
+    power = max(power for power in range(len(units)) if size % 1024**power == 0) if size else 0
+    return f"{size // 1024**power}{units[power]}"
 
 
 def reference_to(one: Json) -> Json:

@@ -19,6 +19,8 @@ class Duty:
     is_due: Callable[[Json], Any]
     act: Callable[[Json], Awaitable[None]]  # raises ClientError to be called again
     failure: str  # the reason of the event then
+    #: Only a change of this value queues an object at once.
+    watched: Callable[[Json], Any] = lambda one: one["metadata"]["resourceVersion"]
 
 
 class Queue:
@@ -28,12 +30,15 @@ class Queue:
         self._changed: set[tuple[str, str]] = set()
         self._running: set[tuple[str, str]] = set()
         self._failures: Counter[tuple[str, str]] = Counter()
+        self._seen: dict[str, Any] = {}  # by uid
 
     async def run(self, workers: int) -> None:
         await asyncio.gather(Informer(self._api, self._duty.kind, self._see).run(), *(self._work() for _ in range(workers)))
 
     def _see(self, one: Json) -> None:
-        if self._duty.is_due(one):
+        uid, watched = one["metadata"]["uid"], self._duty.watched(one)
+        if self._duty.is_due(one) and self._seen.get(uid) != watched:
+            self._seen[uid] = watched
             self._add((one["metadata"]["name"], one["metadata"].get("namespace", "")))
 
     def _add(self, key: tuple[str, str]) -> None:

@@ -10,11 +10,13 @@ import grpc
 
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
+from tests.kubernetes.stand_ins.sidecar import channel_to, wait_for_driver
 
 
 async def run(given: Namespace) -> None:
-    async with grpc.aio.insecure_channel(f"unix:{given.csi_address}", [("grpc.max_reconnect_backoff_ms", 1000)]) as channel:
-        name = (await csi_pb2_grpc.IdentityStub(channel).GetPluginInfo(csi.GetPluginInfoRequest(), wait_for_ready=True)).name
+    async with channel_to(given.csi_address) as channel:
+        await wait_for_driver(channel)
+        name = (await csi_pb2_grpc.IdentityStub(channel).GetPluginInfo(csi.GetPluginInfoRequest(), timeout=given.timeout)).name
     refusal: asyncio.Future[bytes] = asyncio.Future()
 
     async def describe(request: bytes, context: object) -> bytes:

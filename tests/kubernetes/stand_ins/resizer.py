@@ -7,7 +7,7 @@ from argparse import Namespace
 from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, Json
 from keelfs.csi.names import DRIVER
 from keelfs.csi.parameters import quantity
-from tests.kubernetes.stand_ins.objects import at
+from tests.kubernetes.stand_ins.objects import at, binary_quantity
 from tests.kubernetes.stand_ins.queue import Duty
 from tests.kubernetes.stand_ins.sidecar import Sidecar
 
@@ -23,7 +23,8 @@ class Resizer(Sidecar):
         source = at(await self.api.get(PERSISTENT_VOLUME, name), "spec", "csi")
         if at(source, "driver") == DRIVER:
             wanted = {"volume_id": source["volumeHandle"], "capacity_range": {"required_bytes": quantity(size["storage"])}}
-            await self.call("ControllerExpandVolume", source.get("controllerExpandSecretRef"), **wanted)
+            grown = await self.call("ControllerExpandVolume", source.get("controllerExpandSecretRef"), **wanted)
+            size = {"storage": binary_quantity(grown.capacity_bytes)}
             await self.api.patch(PERSISTENT_VOLUME, name, "", {"spec": {"capacity": size}})
             metadata = claim["metadata"]
             await self.api.patch(CLAIM, metadata["name"], metadata["namespace"], {"status": {"capacity": size}}, status=True)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import datetime
 import socket
+import sys
 import time
 from argparse import Namespace
 from typing import Any, Final
@@ -13,7 +13,6 @@ from typing import Any, Final
 import grpc
 
 from keelfs.base.errors import ClientError
-from keelfs.base.tasks import cancel_all
 from keelfs.csi import secret
 from keelfs.csi.api import SECRET, Api, ApiError, Json, Kind
 from keelfs.protos import csi_pb2 as csi
@@ -22,6 +21,29 @@ from tests.kubernetes.stand_ins.queue import Duty, Queue
 
 _LEASE: Final = Kind("coordination.k8s.io/v1", "Lease", "leases")
 _TERM_S: Final = 15
+_RENEW_S: Final = 10
+_ELECTION_S: Final = 5
+_CONNECT_S: Final = 30
+
+
+class CallFailed(ClientError):
+    def __init__(self, error: grpc.aio.AioRpcError) -> None:
+        super().__init__(f"rpc error: code = {error.code().name.title().replace('_', '')} desc = {error.details()}")
+        self.code = error.code()
+
+
+def channel_to(path: str) -> grpc.aio.Channel:
+    """It never closes an idle connection."""
+    options = [("grpc.max_reconnect_backoff_ms", 1000), ("grpc.client_idle_timeout_ms", 2**31 - 1)]
+    return grpc.aio.insecure_channel(f"unix:{path}", options)
+
+
+async def wait_for_driver(channel: grpc.aio.Channel) -> None:
+    """Exits if the driver's socket does not appear."""
+    try:
+        await asyncio.wait_for(channel.channel_ready(), _CONNECT_S)
+    except TimeoutError:
+        sys.exit(f"the driver's socket has not answered for {_CONNECT_S} s")
 
 
 class _Limited(Api):
@@ -43,7 +65,7 @@ class Sidecar:
         self.api = _Limited.connect(role)
         self.api.given = given
         self._role = role
-        self._channel = grpc.aio.insecure_channel(f"unix:{given.csi_address}", [("grpc.max_reconnect_backoff_ms", 1000)])
+        self._channel = channel_to(given.csi_address)
 
     async def call(self, method: str, secret_name: Json | None, **fields: Any) -> Any:
         """`secret_name`: a name and a namespace. Raises ClientError."""
@@ -55,29 +77,41 @@ class Sidecar:
         stub = (csi_pb2_grpc.IdentityStub if "Plugin" in method else csi_pb2_grpc.ControllerStub)(self._channel)
         request = getattr(csi, f"{method}Request")(**fields)
         try:
-            return await getattr(stub, method)(request, timeout=self.given.timeout, wait_for_ready=True)
+            return await getattr(stub, method)(request, timeout=self.given.timeout)
         except grpc.aio.AioRpcError as error:
-            code = error.code().name.title().replace("_", "")
-            raise ClientError(f"rpc error: code = {code} desc = {error.details()}") from None
+            raise CallFailed(error) from None
 
     async def serve(self, workers: int, *duties: Duty) -> None:
-        """Work while this pod leads."""
+        """Work once this pod leads. Exits when the connection to the driver breaks."""
+        await wait_for_driver(self._channel)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._lead(workers, duties))
+            await self._channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
+            sys.exit("the connection to the driver has broken")
+
+    async def _lead(self, workers: int, duties: tuple[Duty, ...]) -> None:
+        """Exits when it cannot renew the lease. It never releases the lease, so a successor waits for the end of the term."""
         lease = {"name": f"{self._role}-csi-keelfs-io", "namespace": self.given.leader_election_namespace or self.api.namespace}
-        working: list[asyncio.Task[None]] = []
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                while True:
-                    if self.given.leader_election and not await self._holds(lease):
-                        await cancel_all(working)
-                        working = []
-                    elif not working:
-                        queues = [Queue(self.api, duty, self.given.retry_interval_max) for duty in duties]
-                        working = [tasks.create_task(queue.run(workers)) for queue in queues]
-                    await asyncio.sleep(_TERM_S / 5)
-        finally:
-            if working and self.given.leader_election:  # the real ones let the term end, for which no test needs to wait
-                with contextlib.suppress(ApiError):
-                    await self.api.delete(_LEASE, **lease)
+        await self._acquire(lease)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.maintain())
+            for duty in duties:
+                tasks.create_task(Queue(self.api, duty, self.given.retry_interval_max).run(workers))
+            while True:
+                await asyncio.sleep(_ELECTION_S)
+                try:
+                    await asyncio.wait_for(self._acquire(lease), _RENEW_S)
+                except TimeoutError:
+                    sys.exit(f"the lease was not renewed for {_RENEW_S} s")
+
+    async def maintain(self) -> None:
+        """The leader's work besides its duties."""
+
+    async def _acquire(self, lease: Json) -> None:
+        while self.given.leader_election:
+            if await self._holds(lease):
+                return
+            await asyncio.sleep(_ELECTION_S)
 
     async def _holds(self, name: Json) -> bool:
         """All nodes of the tests have one clock."""

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, Api, Json
+from keelfs.csi.api import CLAIM, PERSISTENT_VOLUME, Api, Json, timestamp
 from keelfs.csi.names import CSI_PREFIX
 from tests.kubernetes.stand_ins import objects
 from tests.kubernetes.stand_ins.objects import CONTENT, SNAPSHOT, SNAPSHOT_CLASS, at
@@ -25,19 +25,29 @@ async def run(given: Namespace) -> None:
 async def settle(api: Api, snapshot: Json) -> None:
     """Raises ClientError while the sidecar has not done its part."""
     metadata = snapshot["metadata"]
-    content = await api.get(CONTENT, name := f"snapcontent-{metadata['uid']}")
+    imported = snapshot["spec"]["source"].get("volumeSnapshotContentName")
+    content = await api.get(CONTENT, name := imported or f"snapcontent-{metadata['uid']}")
     if "deletionTimestamp" in metadata:
         if content:
             await api.patch(CONTENT, name, "", {"metadata": {"annotations": {objects.BEING_DELETED: "yes"}}})
+        if at(content, "spec", "deletionPolicy") == "Delete":
             await api.delete(CONTENT, name)
             raise ClientError(f"{name} still exists")
         await objects.set_finalizer(api, SNAPSHOT, snapshot, _FINALIZER, present=False)
         return
     await objects.set_finalizer(api, SNAPSHOT, snapshot, _FINALIZER, present=True)
-    if not at(content or await api.create(CONTENT, await _content_for(api, snapshot, name)), "status", "readyToUse"):
-        raise ClientError(f"{name} is not ready")
-    status = {"boundVolumeSnapshotContentName": name, "readyToUse": True}
+    if imported and not content:
+        raise ClientError(f"{name} does not exist")
+    content = content or await api.create(CONTENT, await _content_for(api, snapshot, name))
+    await objects.set_finalizer(api, CONTENT, content, objects.CONTENT_FINALIZER, present=True)
+    told = content.get("status", {})
+    status = {"boundVolumeSnapshotContentName": name, "readyToUse": bool(told.get("readyToUse")), "error": told.get("error")}
+    if status["readyToUse"]:
+        status["restoreSize"] = objects.binary_quantity(told["restoreSize"])
+        status["creationTime"] = timestamp(told["creationTime"] / 1e9)
     await api.patch(SNAPSHOT, metadata["name"], metadata["namespace"], {"status": status}, status=True)
+    if not status["readyToUse"]:
+        raise ClientError(f"{name} is not ready")
 
 
 async def _content_for(api: Api, snapshot: Json, name: str) -> Json:

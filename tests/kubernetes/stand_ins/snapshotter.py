@@ -3,34 +3,82 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from typing import Final
 
+from grpc import StatusCode as Code
+
+from keelfs.base.errors import ClientError
 from keelfs.csi import names
 from keelfs.csi.api import Json
+from keelfs.protos import csi_pb2 as csi
 from tests.kubernetes.stand_ins import objects
-from tests.kubernetes.stand_ins.objects import BEING_DELETED, CONTENT, CONTENT_FINALIZER, SECRET_OF_CONTENT, at
+from tests.kubernetes.stand_ins.objects import BEING_CREATED, BEING_DELETED, CONTENT, SNAPSHOT_CLASS, at
 from tests.kubernetes.stand_ins.queue import Duty
-from tests.kubernetes.stand_ins.sidecar import Sidecar
+from tests.kubernetes.stand_ins.sidecar import CallFailed, Sidecar
+
+#: After these, the snapshot may still appear.
+NOT_FINAL: Final = (Code.CANCELLED, Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.ABORTED)
 
 
 async def run(given: Namespace) -> None:
     own = Snapshotter("snapshotter", given)
-    await own.serve(given.worker_threads, Duty(CONTENT, _is_due, own.settle, "SnapshotContentCheckandUpdateFailed"))
+    await own.serve(given.worker_threads, Duty(CONTENT, _is_due, own.settle, "SnapshotContentCheckandUpdateFailed", _watched))
 
 
 class Snapshotter(Sidecar):
     async def settle(self, content: Json) -> None:
-        spec, secret = content["spec"], objects.secret_in(content["metadata"].get("annotations"), SECRET_OF_CONTENT)
-        if _is_released(content):
+        spec, name = content["spec"], content["metadata"]["name"]
+        if _is_released(content) and not at(content, "metadata", "annotations", BEING_CREATED):
             if spec["deletionPolicy"] == "Delete" and (handle := at(content, "status", "snapshotHandle")):
-                await self.call("DeleteSnapshot", secret, snapshot_id=handle)
-            await objects.set_finalizer(self.api, CONTENT, content, CONTENT_FINALIZER, present=False)
+                await self.call("DeleteSnapshot", _secret_of(content), snapshot_id=handle)
+            await objects.set_finalizer(self.api, CONTENT, content, objects.CONTENT_FINALIZER, present=False)
             return
-        owner = spec["volumeSnapshotRef"]
-        wanted = {"name": f"snapshot-{owner['uid']}", "source_volume_id": spec["source"]["volumeHandle"]}
+        try:
+            await (self._import if "snapshotHandle" in spec["source"] else self._create)(content)
+        except ClientError as error:
+            status = {"readyToUse": False, "error": {"message": str(error)}}
+            await self.api.patch(CONTENT, name, "", {"status": status}, status=True)
+            raise
+
+    async def _create(self, content: Json) -> None:
+        owner, name = content["spec"]["volumeSnapshotRef"], content["metadata"]["name"]
+        wanted = {"name": f"snapshot-{owner['uid']}", "source_volume_id": content["spec"]["source"]["volumeHandle"]}
         parameters = {names.SNAPSHOT_NAMESPACE: owner["namespace"]} if self.given.extra_create_metadata else {}
-        made = (await self.call("CreateSnapshot", secret, parameters=parameters, **wanted)).snapshot
-        status = {"snapshotHandle": made.snapshot_id, "readyToUse": made.ready_to_use}
-        await self.api.patch(CONTENT, content["metadata"]["name"], "", {"status": status}, status=True)
+        await self._mark(name, "yes")
+        try:
+            made = (await self.call("CreateSnapshot", _secret_of(content), parameters=parameters, **wanted)).snapshot
+        except CallFailed as error:
+            if error.code not in NOT_FINAL:
+                await self._mark(name, None)
+            raise
+        await self._record(name, made)
+        await self._mark(name, None)
+
+    async def _import(self, content: Json) -> None:
+        """It never calls GetSnapshot, and believes any handle if the driver has no ListSnapshots."""
+        handle = content["spec"]["source"]["snapshotHandle"]
+        found = csi.Snapshot(snapshot_id=handle, ready_to_use=True)
+        offered = {one.rpc.type for one in (await self.call("ControllerGetCapabilities", None)).capabilities}
+        if csi.ControllerServiceCapability.RPC.LIST_SNAPSHOTS in offered:
+            chosen = await self.api.get(SNAPSHOT_CLASS, content["spec"].get("volumeSnapshotClassName", ""))
+            secret = objects.secret_in(at(chosen, "parameters"), f"{names.CSI_PREFIX}snapshotter-list-secret-")
+            if not (entries := (await self.call("ListSnapshots", secret, snapshot_id=handle)).entries):
+                raise ClientError(f"the driver knows no snapshot {handle}")
+            found = entries[0].snapshot
+        await self._record(content["metadata"]["name"], found)
+
+    async def _mark(self, name: str, value: str | None) -> None:
+        await self.api.patch(CONTENT, name, "", {"metadata": {"annotations": {BEING_CREATED: value}}})
+
+    async def _record(self, name: str, made: csi.Snapshot) -> None:
+        status = {"snapshotHandle": made.snapshot_id, "readyToUse": made.ready_to_use, "error": None}
+        status |= {"restoreSize": made.size_bytes, "creationTime": made.creation_time.ToNanoseconds()}
+        await self.api.patch(CONTENT, name, "", {"status": status}, status=True)
+
+
+def _secret_of(content: Json) -> Json:
+    """Never that of the class."""
+    return objects.secret_in(content["metadata"].get("annotations"), objects.SECRET_OF_CONTENT)
 
 
 def _is_released(content: Json) -> bool:
@@ -38,4 +86,10 @@ def _is_released(content: Json) -> bool:
 
 
 def _is_due(content: Json) -> bool:
-    return content["spec"]["driver"] == names.DRIVER and (_is_released(content) or not at(content, "status", "readyToUse"))
+    is_done = at(content, "status", "readyToUse") and not at(content, "metadata", "annotations", BEING_CREATED)
+    return content["spec"]["driver"] == names.DRIVER and (_is_released(content) or not is_done)
+
+
+def _watched(content: Json) -> object:
+    """Without what a failed attempt changes, or the next one would follow at once."""
+    return _is_released(content), _secret_of(content), bool(at(content, "status", "readyToUse"))
