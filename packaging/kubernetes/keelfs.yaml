@@ -695,6 +695,7 @@ spec:
   template:
     metadata:
       annotations:
+        keelfs.io/snapshot-class: "false"
         prometheus.io/port: "7425"
         prometheus.io/scrape: "true"
       labels:

@@ -60,9 +60,9 @@ async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:
     plugin = await identity.GetPluginCapabilities(csi.GetPluginCapabilitiesRequest())
     assert plugin.SerializeToString().hex() == "0a040a020801" + "0a0412020801"
     offered = await csi_pb2_grpc.ControllerStub(scene.channel).ControllerGetCapabilities(csi.ControllerGetCapabilitiesRequest())
-    assert {one.rpc.type for one in offered.capabilities} == {1, 5, 7, 9, 13, 15}
+    assert {one.rpc.type for one in offered.capabilities} == {1, 5, 6, 7, 9, 13, 15}
     raw: Callable[[str], Any] = scene.channel.unary_unary
-    for method in ("ListVolumes", "ListSnapshots", "GetCapacity", "ControllerPublishVolume", "ControllerModifyVolume"):
+    for method in ("ListVolumes", "GetCapacity", "ControllerPublishVolume", "ControllerModifyVolume"):
         assert await outcome(raw(f"/csi.v1.Controller/{method}")(b"")) is Code.UNIMPLEMENTED
     assert await outcome(raw("/csi.v1.Controller/CreateVolume")(b"\xff\xff")) is not Code.OK
 

@@ -99,7 +99,7 @@ async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
     await scene.fill("k8s/pvc-a/before", 8192)
     cut = {"name": "snapshot-a", "source_volume_id": made.volume_id}
     snapshot = (await scene.call("CreateSnapshot", **cut)).snapshot
-    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (8192, True, made.volume_id)
+    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (MIB, True, made.volume_id)
     assert snapshot.creation_time.seconds > 1_700_000_000
     await scene.fill("k8s/pvc-a/after", 1)
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/before", "k8s/pvc-a/after"}
@@ -188,7 +188,7 @@ async def test_the_clones_that_0_2_made_as_snapshots_are_restored_and_deleted(sc
         await scene.change(setxattr=pb.SetXattr(ino=ino, name=b"trusted.keelfs.record", value=record))
     await scene.mkdir("k8s/.csi/snapshots/old/data")
     await scene.fill("k8s/.csi/snapshots/old/data/file", 8192)
-    for name, size in (("old", 8192), ("begun", 0)):
+    for name, size in (("old", 8192), ("begun", MIB)):
         assert (await scene.call("CreateSnapshot", name=name, source_volume_id=made.volume_id)).snapshot.size_bytes == size
     assert await scene.snapshots() == {"begun kubernetes"}
     for name, fields in (("pvc-b", source("vol/k8s@old")), ("pvc-c", reading("vol/k8s@old"))):

@@ -144,6 +144,15 @@ def test_an_ephemeral_volume_waits_for_its_pod_and_goes_with_it(release: Release
     wait_until_gone(namespace, volume)
 
 
+def test_a_claim_stays_on_the_node_of_its_first_pod(release: Release, namespace: Namespace) -> None:
+    chosen = new_class(namespace, {"topology": "first"}, volumeBindingMode="WaitForFirstConsumer")
+    for node in release.cluster.nodes:
+        namespace.claim(node, **chosen)
+        namespace.pod(node, node, node=node)
+        (term,) = volume_of(namespace, node)["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
+        assert term["matchExpressions"][0]["values"] == [node]
+
+
 def test_a_claim_with_a_volume_of_its_own(release: Release, namespace: Namespace) -> None:
     copy_secret(release, "keelfs-admin", namespace.name, **S3_KEYS)
     namespace.claim("data", **new_class(namespace, {"store": STORE, "dataAccess": "presigned"}, namespace.name))

@@ -11,6 +11,7 @@ import grpc
 import pytest
 import yaml
 
+from keelfs.csi.names import CSI_PREFIX
 from keelfs.csi.node.daemon import running
 from keelfs.csi.node.host import Host
 from keelfs.csi.serving import Identity
@@ -18,6 +19,7 @@ from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, rendered
 from tests.kubernetes.stand_ins import flags, registrar
+from tests.kubernetes.stand_ins.objects import secret_in
 
 
 def arguments(manifests: str) -> dict[str, list[str]]:
@@ -37,6 +39,18 @@ def test_each_sidecar_gets_only_flags_that_it_has() -> None:
 
 def test_the_defaults_need_no_snapshot_crds() -> None:
     assert "apiVersion: snapshot." not in MANIFESTS.read_text()
+
+
+@pytest.mark.usefixtures("tools")
+def test_switching_snapshots_on_restarts_the_provisioner_and_names_the_secret_for_imports() -> None:
+    off, on = (
+        {(one["kind"], one["metadata"]["name"]): one for one in yaml.load_all(text, yaml.CSafeLoader) if one}
+        for text in (MANIFESTS.read_text(), rendered("snapshotClass.enabled=true"))
+    )
+    controller = "Deployment", "keelfs-controller"
+    assert off[controller]["spec"]["template"] != on[controller]["spec"]["template"]
+    parameters = on["VolumeSnapshotClass", "keelfs"]["parameters"]
+    assert secret_in(parameters, f"{CSI_PREFIX}snapshotter-list-secret-") == {"name": "keelfs-csi", "namespace": "keelfs"}
 
 
 @pytest.mark.usefixtures("tools")
@@ -65,7 +79,7 @@ async def test_a_node_registers_and_returns_a_topology_if_it_advertises_one(
     cluster: Any = AsyncMock(**{"node.return_value": {"labels": {"zone": "north"}}})
     host, request = Host("node1", home, home / "keys", home / "settings.json", cluster), csi.GetPluginCapabilitiesRequest()
     path = f"{host.plugin_dir}/csi.sock"
-    words = [f"--csi-address={path}", "--kubelet-registration-path=/p", f"--plugin-registration-path={home}"]
+    words = [f"--csi-address={path}", "--kubelet-registration-path=/p", f"--plugin-registration-path={home}", "--timeout=1m"]
     async with (
         running(host, keys),
         grpc.aio.insecure_channel(f"unix:{path}") as plugin,

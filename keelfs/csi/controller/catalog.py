@@ -52,6 +52,7 @@ class Record(BaseModel, frozen=True):
     path: str = ""  # of the data, below the directory of the class; empty for a clone of version 0.2
     terms: str = ""  # a digest of the parameters that shape the directory
     skip_trash: bool = False  # deleting it bypasses the trash
+    capacity: int = 0  # the quota that a snapshot's claim had
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,18 +1,18 @@
 """The CSI controller service: checks each request, and runs one operation at a time for each volume and snapshot.
 
-The list calls, GetCapacity and ControllerGetVolume are not offered: they carry neither a Secret nor a class, so the controller
+ListVolumes, GetCapacity and ControllerGetVolume are not offered: they carry neither a Secret nor a class, so the controller
 cannot know which cluster they mean.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final, TypeVar
 
 from grpc import StatusCode
 
 from keelfs.csi import names
-from keelfs.csi.controller import catalog, own_volumes, snapshots, volumes
+from keelfs.csi.controller import catalog, listing, own_volumes, snapshots, volumes
 from keelfs.csi.controller.handles import Handle, HandleKind, joined
 from keelfs.csi.controller.shares import Shares
 from keelfs.csi.controller.tree import opened
@@ -27,10 +27,19 @@ T = TypeVar("T")
 _RPC: Final = csi.ControllerServiceCapability.RPC
 _CAPABILITIES: Final = (
     *(_RPC.CREATE_DELETE_VOLUME, _RPC.EXPAND_VOLUME, _RPC.CLONE_VOLUME, _RPC.SINGLE_NODE_MULTI_WRITER),
-    *(_RPC.CREATE_DELETE_SNAPSHOT, _RPC.GET_SNAPSHOT),
+    *(_RPC.CREATE_DELETE_SNAPSHOT, _RPC.GET_SNAPSHOT, _RPC.LIST_SNAPSHOTS),
 )
 _OWN_VOLUME: Final = (
     "a claim with a volume of its own has no snapshots and clones; use a class with `volume`, or copy the files"
+)
+#: The snapshotter takes the Secret of these two calls from other places than that of CreateSnapshot.
+_DELETION_SECRET: Final = (
+    "give the VolumeSnapshotContent the annotations snapshot.storage.kubernetes.io/deletion-secret-name and "
+    "snapshot.storage.kubernetes.io/deletion-secret-namespace"
+)
+_LIST_SECRET: Final = (
+    f"give the VolumeSnapshotContent a volumeSnapshotClassName, and that class the parameters {names.CSI_PREFIX}"
+    f"snapshotter-list-secret-name and {names.CSI_PREFIX}snapshotter-list-secret-namespace"
 )
 
 
@@ -114,7 +123,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object) -> csi.DeleteSnapshotResponse:
         require(request, "snapshot_id")
         if handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
-            secret = Secret.parse(request.secrets)
+            secret = _secret(request.secrets, _DELETION_SECRET)
             await self._run(handle, secret, lambda: volumes.delete(secret, handle))
         return csi.DeleteSnapshotResponse()
 
@@ -122,6 +131,31 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         require(request, "snapshot_id")
         handle = _handle(request.snapshot_id, HandleKind.SNAPSHOT)
         return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
+
+    async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: object) -> csi.ListSnapshotsResponse:
+        """A token is the ID with which the next page begins."""
+        if request.max_entries < 0:
+            raise CsiError(StatusCode.INVALID_ARGUMENT, "max_entries is negative")
+        if request.starting_token and not Handle.parse(request.starting_token, HandleKind.SNAPSHOT):
+            raise CsiError(StatusCode.ABORTED, "this driver has not issued the starting_token; list again without one")
+        secret, found = _secret(request.secrets, _LIST_SECRET), []
+        if not request.snapshot_id:
+            found = await self._shares.run(secret.servers, lambda: listing.every(secret))
+        elif handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
+            found = await self._shares.run(
+                (secret.servers, (handle.volume, handle.directory)), lambda: listing.one(secret, handle)
+            )
+        found = [one for one in found if request.source_volume_id in ("", one.source_volume_id)]
+        found = [one for one in found if one.snapshot_id >= request.starting_token]
+        count = request.max_entries or len(found)
+        entries = [csi.ListSnapshotsResponse.Entry(snapshot=one) for one in found[:count]]
+        return csi.ListSnapshotsResponse(entries=entries, next_token=found[count].snapshot_id if found[count:] else "")
+
+
+def _secret(given: Mapping[str, str], advice: str) -> Secret:
+    if not given:
+        raise CsiError(StatusCode.INVALID_ARGUMENT, f"the Secret is missing; {advice}")
+    return Secret.parse(given)
 
 
 def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:

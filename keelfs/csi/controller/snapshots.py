@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 from grpc import StatusCode
 
+from keelfs.base.errors import ClientError
 from keelfs.csi.controller import catalog
 from keelfs.csi.controller.catalog import CatalogEntry, Record
 from keelfs.csi.controller.handles import joined
 from keelfs.csi.controller.tree import Tree, opened
 from keelfs.csi.parameters import SNAPSHOTS
-from keelfs.csi.serving import CsiError
+from keelfs.csi.serving import CsiError, code_of
 from keelfs.protos import csi_pb2 as csi
 
 if TYPE_CHECKING:
@@ -21,7 +22,19 @@ if TYPE_CHECKING:
 
 
 async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
-    """Raises ClientError."""
+    """Raises ClientError, with a code that tells the snapshotter whether the snapshot may exist.
+
+    After RESOURCE_EXHAUSTED, UNAVAILABLE or ABORTED, the snapshotter lets nobody delete the VolumeSnapshot. After any other
+    code, it deletes the VolumeSnapshot without a call of DeleteSnapshot."""
+    try:
+        return await _create(secret, source, name)
+    except ClientError as error:
+        if code_of(error) is StatusCode.RESOURCE_EXHAUSTED:
+            raise CsiError(StatusCode.FAILED_PRECONDITION, str(error)) from error
+        raise
+
+
+async def _create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
     handle = source.snapshot(name)
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is None:
@@ -32,12 +45,15 @@ async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
         if begun is not None and not begun.is_in_snapshot and not await catalog.data_of(tree, begun):
             await catalog.erase(tree, handle)  # version 0.2 has not finished its clone
             begun = None
-        path = begun.record.path if begun else await _path(tree, source, handle)
-        record = Record(name=name, source=str(source), path=path, skip_trash=begun is None or begun.record.skip_trash)
-        async with catalog.entered(tree, handle, record) as entry:
-            if entry.is_in_snapshot:
-                await tree.hold_snapshot(await _create_once(tree, entry, source))
-            return await _described(tree, handle)
+        record = begun.record if begun else await _record(tree, source, name)
+        async with catalog.entered(tree, handle, record.model_copy(update={"name": name, "source": str(source)})) as entry:
+            number = await _create_once(tree, entry, source) if entry.is_in_snapshot else 0
+            try:
+                if number:
+                    await tree.hold_snapshot(number)
+                return await described(tree, handle)
+            except ClientError as error:
+                raise CsiError(StatusCode.UNAVAILABLE, f"{handle} exists, but is not ready: {error}") from error
 
 
 async def get(secret: Secret, handle: Handle) -> csi.Snapshot:
@@ -45,15 +61,16 @@ async def get(secret: Secret, handle: Handle) -> csi.Snapshot:
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is None:
             raise catalog.not_found(str(handle), handle.kind)
-        return await _described(tree, handle)
+        return await described(tree, handle)
 
 
-async def _path(tree: Tree, source: Handle, handle: Handle) -> str:
-    claim, _ = await catalog.existing(tree, source)
+async def _record(tree: Tree, source: Handle, name: str) -> Record:
+    claim, ino = await catalog.existing(tree, source)
     if claim.origin is not None:
         why = f"the claim mounts the snapshot {claim.origin}, and never changes; use that snapshot, or clone the claim"
         raise CsiError(StatusCode.INVALID_ARGUMENT, why)
-    return joined(claim.record.path, SNAPSHOTS, handle.name)
+    path, quota = joined(claim.record.path, SNAPSHOTS, source.snapshot(name).name), (await tree.account(ino)).limits.bytes
+    return Record(name=name, source=str(source), path=path, skip_trash=True, capacity=quota)
 
 
 async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
@@ -73,11 +90,15 @@ async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
     raise CsiError(StatusCode.FAILED_PRECONDITION, f"the claim has a file or directory named {SNAPSHOTS} at its top; rename it")
 
 
-async def _described(tree: Tree, handle: Handle) -> csi.Snapshot:
+async def described(tree: Tree, handle: Handle) -> csi.Snapshot:
+    """Describe a snapshot. Raises ClientError.
+
+    Its size is that of its claim. Tools request exactly this size for a restore, and the size of the data would give them a
+    claim that is full, that allows too few inodes, or that Kubernetes refuses because its size is 0."""
     entry, ino = await catalog.existing(tree, handle)
     snapshot = csi.Snapshot(snapshot_id=str(handle), source_volume_id=entry.record.source, ready_to_use=True)
     if found := await catalog.snapshot_of(tree, entry):
-        snapshot.size_bytes = found.size
+        snapshot.size_bytes = max(entry.record.capacity, found.size)
         snapshot.creation_time.FromNanoseconds(found.created_ns)
     elif directory := await tree.child(await tree.find(posixpath.dirname(handle.entry)), handle.name):
         snapshot.size_bytes = (await tree.account(ino)).bytes_used

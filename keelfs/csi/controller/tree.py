@@ -96,6 +96,16 @@ class Tree:
         page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)), *GONE)
         return {entry.name for entry in page.entries} if page else set()
 
+    async def entries(self, ino: int) -> AsyncIterator[tuple[str, int]]:
+        """The names in a directory, each with its inode if it is a directory, and otherwise with 0."""
+        asked = pb.ReadDir(ino=ino, limit=1000, cred=_ROOT)
+        while page := await self._ask(pb.Request(readdir=asked), *GONE):
+            for entry in page.entries:
+                yield os.fsdecode(entry.name), entry.ino if stat.S_ISDIR(entry.type << 12) else 0
+                asked.after = entry.cookie
+            if page.eof:
+                return
+
     async def directory(self, parent: int, name: str, mode: int) -> int:
         """Create a directory unless it exists."""
         if (found := await self.child(parent, name)) is None:

@@ -11,6 +11,10 @@ kind: Deployment
 spec:
   replicas: {{ .replicas }}
   template:
+    metadata:
+      annotations:
+        {{- /* A change restarts the provisioner. It cleans up after failed restores only if the CRDs existed at its start. */}}
+        keelfs.io/snapshot-class: {{ quote $.Values.snapshotClass.enabled }}
     spec:
       serviceAccountName: keelfs-controller
       topologySpreadConstraints:

@@ -9,6 +9,8 @@ metadata:
 driver: csi.keelfs.io
 deletionPolicy: {{ .Values.snapshotClass.deletionPolicy }}
 parameters:
-  csi.storage.k8s.io/snapshotter-secret-name: {{ .Values.storageClass.secret }}
-  csi.storage.k8s.io/snapshotter-secret-namespace: {{ .Release.Namespace }}
+  {{- range list "snapshotter" "snapshotter-list" }}
+  csi.storage.k8s.io/{{ . }}-secret-name: {{ $.Values.storageClass.secret }}
+  csi.storage.k8s.io/{{ . }}-secret-namespace: {{ $.Release.Namespace }}
+  {{- end }}
 {{- end }}

@@ -1,0 +1,84 @@
+"""Answers ListSnapshots. The controller has no credentials of its own, so a caller learns only what its Secret's grants cover.
+
+Kubernetes asks only for one ID, to check a snapshot that an administrator has imported. The specification also requires lists.
+Nothing records where the classes' directories are, so a list searches for their catalogs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from typing import TYPE_CHECKING, Final
+
+from grpc import StatusCode
+
+from keelfs.core.access import grant
+from keelfs.core.tree import trash
+from keelfs.csi.controller import snapshots
+from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
+from keelfs.csi.controller.tree import Tree, admin_of, opened
+from keelfs.csi.serving import CsiError
+from keelfs.metaserver.activity.claims import MARK
+
+if TYPE_CHECKING:
+    from keelfs.admin_client import AdminClient
+    from keelfs.csi.secret import Secret
+    from keelfs.protos import csi_pb2 as csi
+
+#: Of the directory entries that one search reads below a grant's directory.
+ENTRIES_MAX: Final = 10_000
+
+
+async def one(secret: Secret, handle: Handle) -> list[csi.Snapshot]:
+    """Empty if the snapshot does not exist. Raises ClientError."""
+    async with opened(secret, handle.volume, handle.directory) as tree:
+        return await _existing(tree, [handle]) if tree else []
+
+
+async def every(secret: Secret) -> list[csi.Snapshot]:
+    """In the order of their IDs. Raises ClientError."""
+    with admin_of(secret) as admin:
+        tops = await asyncio.to_thread(_granted, admin)
+    found = {}
+    for volume, top in tops:
+        async with opened(secret, volume, top) as tree:
+            if tree is not None:
+                found |= {each.snapshot_id: each for each in await _existing(tree, await _search(tree))}
+    return [found[key] for key in sorted(found)]
+
+
+def _granted(admin: AdminClient) -> set[tuple[str, str]]:
+    """The volumes and directories that the caller may mount. Without any grant, the servers refuse and say why."""
+    grants = [grant.decode(text) for text in admin.own_grants()]
+    if not grants or any(own.role is grant.Role.ADMIN or own.volume == grant.ALL_VOLUMES for own in grants):
+        return {(volume.name, "") for volume in admin.volumes()}
+    return {(own.volume, os.fsdecode(own.path)) for own in grants if own.role is grant.Role.MOUNT}
+
+
+async def _search(tree: Tree) -> list[Handle]:
+    """The entries of all catalogs outside the claims and the trash."""
+    handles, directories, count = [], [(tree.top, tree.root)], 0
+    for path, ino in directories:
+        if await tree.xattr(ino, MARK):
+            continue
+        directory, is_catalog, _ = f"/{path}/".partition(f"/{CATALOG}/snapshots/")
+        async for name, child in tree.entries(ino):
+            if (count := count + 1) > ENTRIES_MAX:
+                why = f"volume {tree.volume} has more than {ENTRIES_MAX} entries outside its claims; ask for one snapshot_id"
+                raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+            if is_catalog:
+                handles.append(Handle.parse(f"{tree.volume}{directory}{HandleKind.SNAPSHOT}{name}", HandleKind.SNAPSHOT))
+            elif child and joined(path, name) != os.fsdecode(trash.NAME):
+                directories.append((joined(path, name), child))
+    return [handle for handle in handles if handle]
+
+
+async def _existing(tree: Tree, handles: list[Handle]) -> list[csi.Snapshot]:
+    found = []
+    for handle in handles:
+        try:
+            found.append(await snapshots.described(tree, handle))
+        except CsiError as error:
+            if error.code is not StatusCode.NOT_FOUND:
+                raise
+    return found
