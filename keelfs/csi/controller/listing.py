@@ -39,7 +39,7 @@ async def every(secret: Secret) -> list[csi.Snapshot]:
     """In the order of their IDs. Raises ClientError."""
     with admin_of(secret) as admin:
         tops = await asyncio.to_thread(_granted, admin)
-    found = {}
+    found: dict[str, csi.Snapshot] = {}
     for volume, top in tops:
         async with opened(secret, volume, top) as tree:
             if tree is not None:
