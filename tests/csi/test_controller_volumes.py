@@ -99,7 +99,7 @@ async def test_a_snapshot_is_held_and_outlives_its_volume(scene: Scene) -> None:
     await scene.fill("k8s/pvc-a/before", 8192)
     cut = {"name": "snapshot-a", "source_volume_id": made.volume_id}
     snapshot = (await scene.call("CreateSnapshot", **cut)).snapshot
-    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (8192, True, made.volume_id)
+    assert (snapshot.size_bytes, snapshot.ready_to_use, snapshot.source_volume_id) == (MIB, True, made.volume_id)
     assert snapshot.creation_time.seconds > 1_700_000_000
     await scene.fill("k8s/pvc-a/after", 1)
     assert await scene.paths("k8s/pvc-a") == {"k8s/pvc-a/before", "k8s/pvc-a/after"}
