@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak system upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -78,6 +78,9 @@ dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 
 soak: setup-dev setup-images ## long runs: more rounds, more steps, radosgw
 	$(BIN)/python -m pytest -m soak
+
+system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
+	$(BIN)/python -m tests.system $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))
 
 image: setup-images ## the container image, in dist/keelfs-image.tar; IMAGE=REPOSITORY:TAG names it; BASE=mmdebstrap needs no registry
 	packaging/build-image --tag "$(IMAGE)" --label org.opencontainers.image.version=$(VERSION)

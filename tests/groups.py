@@ -16,6 +16,7 @@ REAL: Final = (
     "fuse/",
     "integration/",
     "pairs/",
+    "system/",
     "ecosystem/",
     "group/test_group_mounts",
     "takeover/",
@@ -57,6 +58,7 @@ SPLIT: Final = ("test_docs_examples.py",)
 FIRST: Final = (
     "kubernetes/",
     "pairs/",
+    "system/",
     "integration/test_cluster_network.py",
     "fuse/test_fuse_programs.py",
     "dashboard/test_browser.py",

@@ -15,7 +15,12 @@ _MS_REC, _MS_PRIVATE = 1 << 14, 1 << 18
 
 
 def pytest_load_initial_conftests() -> None:
-    """The earliest hook: only the calling thread and its later children enter the namespace."""
+    """The earliest hook, before there are threads."""
+    enter_namespace()
+
+
+def enter_namespace() -> None:
+    """Only the calling thread and its later children enter it."""
     if os.geteuid() != 0:  # nobody else runs tests that mount
         return
     libc = ctypes.CDLL(None, use_errno=True)

@@ -1,0 +1,182 @@
+"""The real system: three nodes with two Raft groups, two volumes, a mirror, and the mounts."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import re
+import shutil
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Self
+
+from keelfs.admin.node import cluster_view
+from keelfs.admin.node.cluster_view import ClusterView, Level
+from keelfs.admin.node.free_ports import free_ports
+from keelfs.admin.node.local_plan import LocalNode, LocalPlan
+from keelfs.base.errors import ClientError
+from keelfs.tls.certificates import make_node
+from tests.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
+from tests.system import defects
+from tests.system.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
+from tests.system.submounts import Submounts
+from tests.system.tree import JUNCTION
+from tests.takeover.held import Held
+from tests.waiting import wait_for
+
+#: The mounts on which programs work: one with takeover, and one without.
+HELD, PLAIN = MOUNTS = ("held", "plain")
+#: The mount at the mirror.
+FAR: Final = "far"
+GROUPS: Final = (1, 2)
+#: For whatever must come back after a fault, also on a busy machine.
+RECOVERY_S: Final = 180.0
+
+_COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
+_MNT_FORCE: Final = 1
+
+
+class World:
+    """Everything lies below `home`. The volumes of one mount are all encrypted, or none is."""
+
+    def __init__(self, home: Path, *, is_encrypted: bool, defect: str = "") -> None:
+        self.home = home
+        self.key_file = home / "keys" if is_encrypted else None
+        env = SUITE_SETTINGS | ({"KEELFS_KEY_FILE": str(self.key_file)} if is_encrypted else {})
+        self.cluster = Cluster(home, 3, ("--session-ttl", "3m"), env=env, groups=len(GROUPS))
+        self.mirror = _mirror_at(home / "mirror")
+        self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
+        self.held = Held(self.cluster, HELD)
+        self.submounts: dict[str, Submounts] = {}
+        if defect:
+            defects.plant(defect, self.cluster, self.mirror)
+
+    def start(self) -> None:
+        if self.key_file:
+            keelfs("volume", "key", "create", self.key_file)
+        self._start_volumes()
+        self._start_mirror()
+        for directory in (self.model.trash, self.model.top / JUNCTION, self.home / "bound"):
+            directory.mkdir(parents=True)
+        self.cluster.mount(HELD, "--state-dir", self.held.state)
+        for top in (self.model.top, self.home / HELD):
+            for place in (*VOLUMES.values(), *AREAS):
+                (top / place).mkdir(exist_ok=True)
+                (top / place).chmod(0o777)
+        self.cluster.mount(PLAIN)
+        for mount in MOUNTS:
+            self.add_submounts(mount)
+        self.cluster.mount(FAR, url=self.mirror.url)
+
+    def _start_volumes(self) -> None:
+        cluster, second = self.cluster, volume_of(Place(JUNCTION))
+        cluster.start("--group", self.model.groups[VOLUME], "--trash-days", 1, "--block-size", "256KiB")
+        options = ("--group", self.model.groups[second], "--block-size", "64KiB", "--compression", "lz4")
+        cluster.keelfs("format", cluster.url_of(second), "--store", cluster.store, *options)
+        cluster.keelfs("volume", "attach", second, f"{cluster.url}/{JUNCTION}")
+
+    def _start_mirror(self) -> None:
+        mirror, plan = self.mirror, self.mirror.plan
+        [node] = plan.nodes
+        shutil.copytree(self.cluster.plan.certs, plan.certs)
+        make_node(plan.certs, node.name, ["127.0.0.1"])
+        options = ("--data", plan.data(node), "--name", node.name, "--listen", node.listen, "--certs", plan.certs)
+        self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, *options)
+        mirror.server.start()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
+        with self.mirror, self.cluster:
+            self.abort_mounts()
+            for submounts in self.submounts.values():
+                submounts.close()
+            for file in self.model.open_files:
+                os.close(file.modelled)
+                with contextlib.suppress(OSError):  # its mount is aborted
+                    os.close(file.real)
+
+    # -- mounts ----------------------------------------------------------------------------------------------------------------
+
+    def add_submounts(self, mount: str) -> None:
+        self.submounts[mount] = Submounts([self.home / mount / area for area in AREAS], self.home / "bound")
+
+    @contextlib.contextmanager
+    def fresh_mount(self, url: str = "") -> Iterator[Path]:
+        """One that has an empty cache."""
+        yield self.cluster.mount("fresh", url=url)
+        self.cluster.unmount("fresh")
+        shutil.rmtree(self.home / "fresh.cache", ignore_errors=True)
+
+    def unmount(self) -> None:
+        """Cleanly. That fails if a mount has lost changes."""
+        self.close_files(self.model.open_files)
+        while self.submounts:
+            self.submounts.popitem()[1].close()
+        for name in list(self.cluster.mounts):
+            self.cluster.unmount(name)
+
+    def abort_mounts(self) -> None:
+        """End all calls that wait for a mount."""
+        for name in self.cluster.mounts:
+            ctypes.CDLL(None).umount2(bytes(self.home / name), _MNT_FORCE)
+
+    def publish(self, mounts: Iterable[str]) -> None:
+        """Make what was written through the open files of these mounts visible everywhere."""
+        for mount in mounts:
+            for file in self.model.open_files:
+                if file.mount == mount and file.is_dirty:
+                    os.fsync(file.real)
+                    file.is_dirty = False
+
+    def sync(self, mounts: Iterable[str]) -> None:
+        """Make all changes of these mounts durable."""
+        for mount in mounts:
+            self.publish([mount])
+            fd = os.open(self.home / mount, os.O_RDONLY)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+
+    def close_files(self, files: Iterable[OpenFile]) -> None:
+        for file in list(files):
+            self.model.open_files.remove(file)
+            os.close(file.modelled)
+            os.close(file.real)
+
+    # -- servers ---------------------------------------------------------------------------------------------------------------
+
+    def url(self, place: Place) -> str:
+        volume = volume_of(place)
+        return self.cluster.url_of(str(volume / place.relative_to(VOLUMES[volume])))
+
+    def leaders(self) -> dict[int, str]:
+        """Wait until all servers work. Returns the leader of each Raft group."""
+
+        def healthy() -> tuple[ClusterView, ...]:
+            with contextlib.suppress(ClientError):
+                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                if len(views) == len(GROUPS) and all(cluster_view.judge(view).level is Level.OK for view in views):
+                    return views
+            return ()
+
+        return {view.group: view.leader for view in wait_for(healthy, "all servers to work", RECOVERY_S, every_s=0.2)}
+
+    def server_pid(self, node: str, group: int) -> int:
+        return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
+
+    def complaints(self) -> list[str]:
+        """The lines of all logs that tell of a bug, or of data that did not reach its file."""
+        logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
+        return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+
+
+def _mirror_at(home: Path) -> Cluster:
+    home.mkdir()
+    [port] = free_ports(1, 3 * len(GROUPS))
+    node = LocalNode("m1", *(f"127.0.0.1:{port + more}" for more in range(3)))
+    return Cluster(home, options=("--session-ttl", "3m"), plan=LocalPlan(home, (node,)), groups=len(GROUPS))
