@@ -21,7 +21,7 @@ class Submounts:
         elsewhere = []
         for directory in directories:
             for name in (_TMPFS, _BIND, _ELSEWHERE):
-                (directory / name).mkdir(exist_ok=True)
+                (directory / name).mkdir(parents=True, exist_ok=True)
             subprocess.run(["mount", "-t", "tmpfs", "none", directory / _TMPFS], check=True)
             subprocess.run(["mount", "--bind", source, directory / _BIND], check=True)
             self._own += [directory / _TMPFS, directory / _BIND]

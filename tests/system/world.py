@@ -60,14 +60,12 @@ class World:
         self._start_mirror()
         for directory in (self.model.trash, self.model.top / JUNCTION, self.home / "bound"):
             directory.mkdir(parents=True)
-        self.cluster.mount(HELD, "--state-dir", self.held.state)
+        for mount in MOUNTS:
+            self.mount(mount)
         for top in (self.model.top, self.home / HELD):
             for place in (*VOLUMES.values(), *AREAS):
                 (top / place).mkdir(exist_ok=True)
                 (top / place).chmod(0o777)
-        self.cluster.mount(PLAIN)
-        for mount in MOUNTS:
-            self.add_submounts(mount)
         self.cluster.mount(FAR, url=self.mirror.url)
 
     def _start_volumes(self) -> None:
@@ -101,15 +99,16 @@ class World:
 
     # -- mounts ----------------------------------------------------------------------------------------------------------------
 
-    def add_submounts(self, mount: str) -> None:
-        self.submounts[mount] = Submounts([self.home / mount / area for area in AREAS], self.home / "bound")
+    def mount(self, name: str) -> None:
+        """One of MOUNTS, with its submounts. Only in a cache group does a mount cache a `file://` store on its disk."""
+        top = self.cluster.mount(name, "--cache-group", "system", *(("--state-dir", self.held.state) if name == HELD else ()))
+        self.submounts[name] = Submounts([top / area for area in AREAS], self.home / "bound")
 
     @contextlib.contextmanager
     def fresh_mount(self, url: str = "") -> Iterator[Path]:
-        """One that has an empty cache."""
+        """One that has nothing cached, and reads all data from the store."""
         yield self.cluster.mount("fresh", url=url)
         self.cluster.unmount("fresh")
-        shutil.rmtree(self.home / "fresh.cache", ignore_errors=True)
 
     def unmount(self) -> None:
         """Cleanly. That fails if a mount has lost changes."""

@@ -105,5 +105,4 @@ def kill_mount(step: Step) -> None:
     world.submounts[PLAIN].check()
     world.submounts.pop(PLAIN).close()
     world.cluster.kill_mount(PLAIN)
-    world.cluster.mount(PLAIN)
-    world.add_submounts(PLAIN)
+    world.mount(PLAIN)
