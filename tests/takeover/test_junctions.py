@@ -20,12 +20,13 @@ from keelfs.client.junctions.volumes import OPEN_MAX
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
+from keelfs.protos.lease_times import CACHED_S
 from tests.cluster import Cluster
 from tests.fuse.test_fuse_junctions import errno_of, frozen
 from tests.takeover.held import Held, Mortal, mounted
 from tests.takeover.test_kill_points import CASES, PACKED, Case, batch, die_at_steps, refused_batch
 from tests.takeover.test_load import work_while_killed
-from tests.waiting import wait_for
+from tests.waiting import let_pass, wait_for
 
 LIBC = ctypes.CDLL(None)  # the module mmap keeps a descriptor, whose close would wait
 LIBC.mmap.restype = ctypes.c_void_p
@@ -98,6 +99,19 @@ def test_what_is_open_below_two_junctions_goes_on(held: Held) -> None:
         assert is_locked(there / "f")
     assert [(place / "f").read_bytes() for place in (cluster.mountpoint, there.parent, there)] == [b"onetwo"] * 3
     wait_for(lambda: not is_locked(there / "f"), "the release")
+
+
+def test_a_user_crosses_a_junction_while_its_volume_is_taken_over(held: Held) -> None:
+    """The kernel ignores attributes that an invalidation has overtaken. It then took the stand-in's mode, and gave EACCES."""
+    cluster, name = held.cluster, attach(held.cluster)
+    (file := held.path / name / "f").write_text("open to all")
+    with ExitStack() as stack:
+        with frozen(cluster.group_pid("n1", 2)):
+            held.crash()
+            let_pass(CACHED_S, "the kernel must look the junction up again")
+            reader = stack.enter_context(subprocess.Popen(["cat", file], user=65534, stdout=subprocess.PIPE))
+            wait_for(lambda: "fuse_do_getattr" in Path(f"/proc/{reader.pid}/stack").read_text(), "the reader to wait")
+        assert reader.communicate()[0] == b"open to all"
 
 
 @pytest.mark.soak

@@ -294,7 +294,10 @@ class Junctions:
         self._start_routing()
         if (shown := junction.bound) is not None and shown.root_attr is not None:
             return as_junction(shown.root_attr)
-        return junction.attr if self.volumes.kernel is None else as_junction(junction.attr, permissions=0)
+        if self.volumes.kernel is None:
+            return junction.attr
+        junction.has_stand_in = True
+        return as_junction(junction.attr, permissions=0)
 
     def _show_items(self, volume: Volume, items: Sequence[DirItem]) -> Sequence[DirItem]:
         if not self._is_routing:

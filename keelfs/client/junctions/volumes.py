@@ -68,6 +68,7 @@ class Junction:
     above: Volume
     volume: Volume | None = None
     complaint: str = ""  # the last one that was logged
+    has_stand_in: bool = False  # the kernel has got a mode without permissions, because the attached root was unknown
 
     @property
     def bound(self) -> Volume | None:
@@ -260,10 +261,11 @@ class AttachedVolumes:
             asyncio.get_running_loop().call_later(RETRY_S, setattr, volume, "opening", None)
             return error if isinstance(error, FsError) else FsError(_errno_of(error), str(error))
         volume.client = self.open[volume] = client
-        volume.root, volume.opening, volume.used_s = client.files.root, None, time.monotonic()
+        volume.root, volume.used_s = client.files.root, time.monotonic()
         if self.kernel is not None:
             client.operations.attach_kernel(VolumeKernel(self, self.kernel, volume))
         self.log.begin_serving(volume.name)
+        volume.opening = None
         self._close_idle()
         self._watching = self._watching or asyncio.create_task(self._watch())
         return None
@@ -355,7 +357,11 @@ class VolumeKernel:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
-        self._kernel.invalidate_inode(self._volume.shown(ino), data=data, old_size=old_size)
+        """A volume that is taken over invalidates its root. A stand-in needs none of that, because it is not cached. And the
+        kernel would ignore the real attributes that it is waiting for, and refuse the program by the stand-in's mode."""
+        volume, at = self._volume, self._volume.junction
+        if not (ino == volume.root and not data and volume.opening is not None and at is not None and at.has_stand_in):
+            self._kernel.invalidate_inode(volume.shown(ino), data=data, old_size=old_size)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
         self._kernel.drop_written(self._volume.shown(ino), offset, length)
