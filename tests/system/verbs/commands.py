@@ -9,12 +9,13 @@ import shutil
 from dataclasses import replace
 from typing import Final
 
-from tests.system.model import AREAS, VOLUMES, Backup, Snapshot, area_of
+from tests.system.model import AREAS, VOLUMES, Backup, Snapshot, area_of, is_file
 from tests.system.plan import Kind, verb
 from tests.system.step import ROOT, SIZES, Skip, Step
 from tests.system.tree import Tree, build, difference, differences, require_equal, scan
 from tests.system.verbs import files
 from tests.system.world import MOUNTS
+from tests.waiting import wait_for
 
 _SNAPSHOTS_MAX: Final = 5
 _BACKUPS_MAX: Final = 3
@@ -22,7 +23,7 @@ _BACKUPS_MAX: Final = 3
 # -- snapshots and clones ------------------------------------------------------------------------------------------------------
 
 
-@verb(Kind.COMMAND, weight=3)
+@verb(Kind.COMMAND, weight=6)
 def create_snapshot(step: Step) -> None:
     if len(step.model.snapshots) >= _SNAPSHOTS_MAX:
         delete_snapshot(step)
@@ -31,7 +32,7 @@ def create_snapshot(step: Step) -> None:
     step.model.snapshots[name] = Snapshot(directory, step.model.tree(directory))
 
 
-@verb(Kind.COMMAND, weight=2)
+@verb(Kind.COMMAND, weight=4)
 def clone(step: Step) -> None:
     source = step.file_or_directory()
     if (target := step.new_name(source)).is_relative_to(source):
@@ -41,7 +42,7 @@ def clone(step: Step) -> None:
     step.compare(target)
 
 
-@verb(Kind.COMMAND, weight=1)
+@verb(Kind.COMMAND, weight=2)
 def restore_to_new_name(step: Step) -> None:
     name, (directory, tree) = step.pick(list(step.model.snapshots.items()))
     file = step.pick([path for path, entry in tree.items() if entry.size])
@@ -51,7 +52,7 @@ def restore_to_new_name(step: Step) -> None:
     step.compare(target)
 
 
-@verb(Kind.COMMAND, weight=1)
+@verb(Kind.COMMAND, weight=2)
 def restore_in_place(step: Step) -> None:
     """Which names stay hard links, and which open files keep their names, depends on what the restore must replace. The model
     does not know that. So the verb first closes all files, and afterwards removes the names that had hard links."""
@@ -74,7 +75,7 @@ def _without_links(tree: Tree) -> Tree:
     return {path: replace(entry, links=1, first_name="") for path, entry in tree.items()}
 
 
-@verb(Kind.COMMAND, weight=1)
+@verb(Kind.COMMAND, weight=2)
 def delete_snapshot(step: Step) -> None:
     name = step.pick(list(step.model.snapshots))
     step.command("snapshot", "delete", step.target(step.model.snapshots.pop(name).directory), name, done="no snapshot")
@@ -83,7 +84,7 @@ def delete_snapshot(step: Step) -> None:
 # -- removed files -------------------------------------------------------------------------------------------------------------
 
 
-@verb(Kind.COMMAND, weight=1.5)
+@verb(Kind.COMMAND, weight=3)
 def restore_from_trash(step: Step) -> None:
     place = step.pick(step.model.trashed)
     step.command("trash", "restore", step.target(place.parent), place.name, done="nothing")
@@ -92,17 +93,22 @@ def restore_from_trash(step: Step) -> None:
     step.compare(place)
 
 
-@verb(Kind.COMMAND, weight=1.5)
+@verb(Kind.COMMAND, weight=3)
 def remove_tree(step: Step) -> None:
     """A tree in the trash keeps its hard links, which the model cannot show. So one that has any skips the trash."""
     directory = step.directory()
     has_links = any(entry.links > 1 for entry in step.model.tree(directory).values())
-    options = ["--skip-trash", "--wait"] if has_links or step.pick([True, False]) else []
+    options = ["--skip-trash"] if has_links or step.pick([True, False]) else []
     step.command("file", "remove", step.target(directory), *options, done="No such file")
     step.model.remove(directory)
+    for file in step.model.below(AREAS, is_file) if has_links else ():
+        real, links = step.top / file, (step.model.top / file).stat().st_nlink
+        wait_for(
+            lambda real=real, links=links: real.stat().st_nlink == links, f"the leader to remove the other names of {file}"
+        )
 
 
-@verb(Kind.ALONE, weight=0.5)
+@verb(Kind.ALONE, weight=1)
 def empty_trash(step: Step) -> None:
     """Only then does the data of removed files leave the store."""
     step.world.sync(MOUNTS)
@@ -118,7 +124,7 @@ def empty_trash(step: Step) -> None:
 # -- quotas --------------------------------------------------------------------------------------------------------------------
 
 
-@verb(Kind.ALONE, weight=1.5)
+@verb(Kind.ALONE, weight=3)
 def exceed_quota(step: Step) -> None:
     """All mounts must show as much of a write as it has reported, and no more. Then the write is repeated with room."""
     file = step.file()
@@ -150,7 +156,7 @@ def exceed_quota(step: Step) -> None:
 # -- backups -------------------------------------------------------------------------------------------------------------------
 
 
-@verb(Kind.COMMAND, weight=1)
+@verb(Kind.COMMAND, weight=2)
 def back_up(step: Step) -> None:
     backups, volume = step.model.backups, step.pick(list(VOLUMES))
     [made] = json.loads(step.command("volume", "backup", "run", step.world.cluster.url_of(volume), "--json"))
@@ -161,7 +167,7 @@ def back_up(step: Step) -> None:
         step.command(*words, done="no backup", is_told=False)
 
 
-@verb(Kind.ALONE, weight=0.5)
+@verb(Kind.ALONE, weight=1)
 def restore_backup(step: Step) -> None:
     """As a further volume, which shares the objects of the first."""
     cluster, backup = step.world.cluster, step.pick(step.model.backups)

@@ -52,50 +52,50 @@ def _pause(step: Step, pid: int) -> None:
             os.kill(pid, signal.SIGCONT)
 
 
-@verb(Kind.FAULT, weight=1)
+@verb(Kind.FAULT, weight=3)
 def kill_leader(step: Step) -> None:
     _kill_servers(step, [_server(step, leads=True)])
 
 
-@verb(Kind.FAULT, weight=0.3)
+@verb(Kind.FAULT, weight=1)
 def kill_follower(step: Step) -> None:
     _kill_servers(step, [_server(step, leads=False)])
 
 
-@verb(Kind.FAULT, weight=0.4)
+@verb(Kind.FAULT, weight=1)
 def kill_node(step: Step) -> None:
     """The servers of all its groups."""
     node, _ = _server(step, leads=True)
     _kill_servers(step, [(node, group) for group in GROUPS])
 
 
-@verb(Kind.FAULT, weight=0.4)
+@verb(Kind.FAULT, weight=1)
 def pause_leader(step: Step) -> None:
     _pause(step, step.world.server_pid(*_server(step, leads=True)))
     step.world.leaders()
 
 
-@verb(Kind.FAULT, weight=0.3)
+@verb(Kind.FAULT, weight=1)
 def kill_mirror(step: Step) -> None:
     step.tell("its first group")
     step.world.mirror.server.kill()
     step.world.mirror.server.start()
 
 
-@verb(Kind.FAULT, weight=1.2)
+@verb(Kind.FAULT, weight=4)
 def kill_worker(step: Step) -> None:
     step.tell(f"of {HELD}")
     step.world.held.crash()
 
 
-@verb(Kind.FAULT, weight=0.5)
+@verb(Kind.FAULT, weight=2)
 def pause_idle_mount(step: Step) -> None:
     world = step.world
     [pid] = children(world.held.holder) if step.mount == PLAIN else [world.cluster.mounts[PLAIN].pid]
     _pause(step, pid)
 
 
-@verb(Kind.ALONE, weight=0.4)
+@verb(Kind.ALONE, weight=1)
 def kill_mount(step: Step) -> None:
     """The one without takeover, after a sync. The next one finds its disk cache."""
     world = step.world

@@ -19,19 +19,19 @@ def _some_volume(step: Step) -> str:
     return step.world.cluster.url_of(step.pick(list(VOLUMES)))
 
 
-@verb(Kind.UPKEEP, weight=1)
+@verb(Kind.UPKEEP, weight=2)
 def compact(step: Step) -> None:
     step.command("compact", _some_volume(step))
 
 
-@verb(Kind.UPKEEP, weight=1.5)
+@verb(Kind.UPKEEP, weight=3)
 def move_volume(step: Step) -> None:
     groups, volume = step.model.groups, step.pick(list(VOLUMES))
     groups[volume] = step.pick([group for group in GROUPS if group != groups[volume]])
     step.command("volume", "move", step.world.cluster.url_of(volume), "--group", groups[volume], done="already")
 
 
-@verb(Kind.UPKEEP, weight=0.5)
+@verb(Kind.UPKEEP, weight=1)
 def rotate_key(step: Step) -> None:
     if step.world.key_file is None:
         raise Skip
@@ -43,16 +43,16 @@ def rotate_key(step: Step) -> None:
         wait_for(lambda pid=pid: not Path(f"/proc/{pid}/cwd").exists(), "the data to be rewritten", RECOVERY_S, every_s=0.1)
 
 
-@verb(Kind.UPKEEP, weight=1)
+@verb(Kind.UPKEEP, weight=2)
 def collect_garbage(step: Step) -> None:
     step.command("gc", _some_volume(step), "--delete", "--older-than", "0s", "--processes", 1)
 
 
-@verb(Kind.UPKEEP, weight=0.5)
+@verb(Kind.UPKEEP, weight=1)
 def change_compression(step: Step) -> None:
     step.command("volume", "set", _some_volume(step), "--compression", step.pick(["none", "lz4", "zstd"]))
 
 
-@verb(Kind.UPKEEP, weight=0.7)
+@verb(Kind.UPKEEP, weight=1)
 def transfer_leadership(step: Step) -> None:
     step.command("cluster", "transfer", step.world.cluster.address, "--group", step.pick(GROUPS))
