@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -46,6 +46,10 @@ lint: setup-dev  ## style, types, generated code
 
 docs: setup-dev  ## the documentation site, in site/; a broken link fails it
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
+
+examples: setup-dev $(PAGES) ## run the documents' examples, and rewrite the output that has changed; PAGES=README.md selects pages; needs root
+	KEELFS_TEST_REFRESH=1 $(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
+	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) False,examples)"
 
 check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
 	$(MAKE) -j2 -O lint test-fast

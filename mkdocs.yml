@@ -29,6 +29,9 @@ theme:
 extra_css:
   - site.css
 
+hooks:
+  - tests/examples/mkdocs_hook.py
+
 plugins:
   - search
 
@@ -39,7 +42,7 @@ markdown_extensions:
   - mdx_truly_sane_lists
   - pymdownx.highlight
   - pymdownx.superfences:
-      relaxed_headers: true  # "```sh run" marks the examples that the tests execute
+      relaxed_headers: true  # "```python run" marks the programs that the tests execute
   - toc:
       permalink: true
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}

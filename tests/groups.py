@@ -40,7 +40,7 @@ MOUNTING: Final = (
 #: The tests of `make check`, and patterns for the files among them that it leaves out.
 FAST: Final = (
     *("base", "core", "contracts", "data", "fuseclient", "kernel", "metaserver", "raft", "warmup"),
-    *("test_tidy.py", "test_docs_architecture.py"),
+    *("test_tidy.py", "test_docs_architecture.py", "test_example_runner.py"),
 )
 SLOW: Final = (
     *("metaserver/test_mirror*", "metaserver/test_relay.py", "*real_cluster.py", "*real_server.py", "*two_mounts.py"),

@@ -83,7 +83,7 @@ def test_help_starts_with_what_a_new_user_needs() -> None:
 
 def test_documents_and_messages_name_only_commands_that_exist() -> None:
     """In code spans, quotes, advice and shell examples."""
-    pattern = r"(^|[`']|with: )keelfs [a-z][a-z0-9 -]*"
+    pattern = r"(^|^\$ |[`']|with: )keelfs [a-z][a-z0-9 -]*"
     places = ("docs", "README.md", "keelfs", "fuseclient", "metaserver", "packaging", ":!docs/PLAN.md")
     found = subprocess.run(["git", "grep", "-ohIE", pattern, "--", *places], cwd=DOCS.parent, capture_output=True, text=True)
     lines = {line.partition("keelfs ")[2] for line in found.stdout.splitlines()}

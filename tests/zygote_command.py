@@ -12,7 +12,7 @@ import sys
 
 #: The variable with the descriptor of the zygote's socket.
 SOCKET = "KEELFS_TEST_ZYGOTE"
-OWN_NAMESPACES = ("/proc/self/ns/pid", "/proc/self/ns/mnt", "/proc/self/ns/net")
+OWN_NAMESPACES = ("/proc/self/ns/pid", "/proc/self/ns/mnt", "/proc/self/ns/net", "/proc/self/ns/uts")
 
 
 def send(requests: int, namespaces: tuple[str, ...], streams: list[int], more: list[int], **request: object) -> int:

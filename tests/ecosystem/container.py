@@ -14,16 +14,19 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from keelfs.tls.certificates import make_client
 from tests.cluster import SUITE_SETTINGS, Cluster
 from tests.ecosystem.programs import VALUES, summary
+from tests.examples.blocks import blocks_of
+from tests.examples.reader import follow
 from tests.integration.object_servers import CREDENTIALS, Bucket, Processes, start_moto
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-GUIDE: Final = ROOT / "docs/guides/fsspec.md"
+GUIDE: Final = "docs/guides/fsspec.md"
 _GUIDE_PLACE: Final = "meta1/ml/vision"
 UID: Final = 4242
 #: The interpreter with the large libraries; `make ecosystem` sets it.
@@ -85,12 +88,9 @@ class Team:
         assert self.on_host(*program, f"read={self.mounted}/b").splitlines() == expected
 
     def follow_guide(self, kind: str) -> None:
-        """Run the guide's blocks that begin with ```python KIND, as one program. `# -> ` lines are its output."""
-        script = "".join(re.findall(rf"^```python {kind}\n(.*?)^```$", GUIDE.read_text(), re.MULTILINE | re.DOTALL))
-        script = script.replace(_GUIDE_PLACE, re.sub("keel://|,[^/]*", "", self.url))  # one node, as there
-        expected = re.findall(r"# -> (.*)", script)
-        assert expected
-        assert self.in_container("-c", script).splitlines() == expected
+        """Run the guide's blocks that begin with ```python KIND, as one program."""
+        place = re.sub("keel://|,[^/]*", "", self.url)  # one node, as there
+        follow(blocks_of(GUIDE, kind), partial(self.in_container, "-c"), {_GUIDE_PLACE: place})
 
 
 def _run(command: list[object], env: dict[str, str]) -> str:

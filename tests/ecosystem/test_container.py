@@ -8,7 +8,7 @@ import fsspec
 import pytest
 
 from keelfs.tls.certificates import make_client
-from tests.ecosystem.container import UID
+from tests.ecosystem.container import GUIDE, UID
 from tests.integration.object_servers import CREDENTIALS
 from tests.waiting import wait_for
 
@@ -44,6 +44,7 @@ def test_pyarrow_and_safetensors_agree_with_a_mount(team):
         team.exchange("pyarrow", "safetensors")
 
 
+@pytest.mark.examples(page=GUIDE)
 def test_the_guide_works(team):
     with no_refusal(team):
         team.follow_guide("run")

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.ecosystem.container import PYTHON, ROOT
+from tests.ecosystem.container import GUIDE, PYTHON, ROOT
 from tests.kubernetes.harness import programs
 
 
@@ -17,6 +17,7 @@ def test_a_library_agrees_with_a_mount(team, library):
     team.exchange(library)
 
 
+@pytest.mark.examples(page=GUIDE)
 def test_the_guide_works_with_the_libraries(team):
     team.follow_guide("ecosystem")
 

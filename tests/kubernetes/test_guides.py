@@ -1,27 +1,25 @@
-"""The two guides for Kubernetes work word by word on a fresh cluster: all their blocks that begin with ```sh kubernetes.
+"""The two guides for Kubernetes work word by word on a fresh cluster: all their blocks that begin with ```console kubernetes.
 
-A line `# -> PATTERN` is what the output of its block must contain next, as in tests/test_docs_examples.py. Only the names
-that a reader must replace are replaced. The image goes through a real registry.
+Only the names that a reader must replace are replaced. The image goes through a real registry.
 """
 
 from __future__ import annotations
 
-import re
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.examples.blocks import blocks_of
+from tests.examples.reader import follow
 from tests.kubernetes.harness import containers, registry
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
-from tests.kubernetes.harness.site import ROOT
-from tests.test_docs_examples import Block, unmatched
+from tests.kubernetes.harness.site import ROOT, Site
 
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
 LARGE_JOBS = "docs/guides/large-jobs.md"  # test_large_jobs.py runs it
-_BLOCK = re.compile(r"^```sh kubernetes\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-_MARK = "######## "
-_READERS_OWN = {
+READERS_OWN = {
     "registry.example.org/tools": containers.WORKLOAD,
     "registry.example.org": registry.NAME,
     "https://s3.example.org": S3_ENDPOINT,
@@ -30,11 +28,9 @@ _READERS_OWN = {
 }
 
 
-def blocks_of(guide: str) -> list[Block]:
-    text = (ROOT / guide).read_text()
-    for example, real in _READERS_OWN.items():
-        text = text.replace(example, real)
-    return [Block(f"{guide}:{len(text[: match.start()].splitlines()) + 1}", match[1], False) for match in _BLOCK.finditer(text)]
+def in_shell(site: Site, start: str, script: str) -> str:
+    """The output of a script that runs in the cluster's network, after the commands `start`."""
+    return site.run("bash", "-c", f"{start}\n{script}", check=False, limit_s=1200).stdout
 
 
 def checkout(place: Path) -> Path:
@@ -46,22 +42,15 @@ def checkout(place: Path) -> Path:
 
 @pytest.mark.parametrize("guide", [*GUIDES, LARGE_JOBS])
 def test_every_command_of_a_guide_is_run_and_checked(guide: str) -> None:
-    blocks = blocks_of(guide)
-    assert len(blocks) == (ROOT / guide).read_text().count("```sh") > 3
-    assert all(block.expected for block in blocks)
+    assert len(blocks_of(guide, "kubernetes")) > 3
+    assert "```sh" not in (ROOT / guide).read_text()
 
 
 @pytest.mark.soak
+@pytest.mark.examples(page=GUIDES[0])
+@pytest.mark.examples(page=GUIDES[1])
 def test_a_reader_can_follow_both_guides(own_kubernetes: Kubernetes, home: Path) -> None:
     site = own_kubernetes.site
-    start = f"exec 2>&1; cd {checkout(home)}; export BASE=mmdebstrap; PATH=$PATH:{registry.start(site)}\n"
+    start = f"cd {checkout(home)}; export BASE=mmdebstrap; PATH=$PATH:{registry.start(site)}"
     for guide in GUIDES:
-        blocks = blocks_of(guide)
-        script = start + "".join(f"echo; echo '{_MARK}{block.name}'\n{block.script}" for block in blocks)
-        done = site.run("bash", "-e", "-o", "pipefail", "-c", script, check=False, limit_s=1200)
-        print(done.stdout)
-        outputs = dict(part.partition("\n")[::2] for part in done.stdout.split(_MARK)[1:])
-        assert done.returncode == 0, f"{list(outputs)[-1]} failed"
-        for block in blocks:
-            missing = unmatched(block.expected, outputs[block.name])
-            assert missing is None, f"{block.name}: the output has no (further) line with {missing!r}"
+        follow(blocks_of(guide, "kubernetes"), partial(in_shell, site, start), READERS_OWN)

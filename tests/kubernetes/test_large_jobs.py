@@ -2,45 +2,42 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
-from tests.kubernetes.harness import containers, registry
+from keelfs import __version__
+from tests.examples.blocks import blocks_of
+from tests.examples.reader import follow, with_names
+from tests.kubernetes.harness import containers
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import Release
-from tests.kubernetes.test_guides import LARGE_JOBS, blocks_of
-from tests.test_docs_examples import Block, unmatched
+from tests.kubernetes.test_guides import LARGE_JOBS, READERS_OWN, in_shell
 
 #: All but the times of directories, which are those of the import.
 DESCRIBE = r"cd /data/{}; (find . -printf '%p %y %m %U %G %n\n'; find . -type f -printf '%p %T@ ' -exec md5sum {{}} \;) | sort"
 
 
 @pytest.mark.soak
+@pytest.mark.examples(page=LARGE_JOBS)
 def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_import(release: Release) -> None:
     cluster, lake = release.cluster, f"keelfs/lake-{secrets.token_hex(3)}"
     team = cluster.namespace("datasets")
-
-    def follow(*blocks: Block) -> None:
-        script = "".join(block.script for block in blocks).replace("my-lake", lake)
-        script = script.replace("cache_group=datasets", "cache_group=datasets, group_timeout=20s")  # for a busy machine
-        script = re.sub(rf"{re.escape(registry.NAME)}/keelfs:[\d.]+", containers.KEELFS, script)
-        done = cluster.site.run("bash", "-e", "-o", "pipefail", "-c", f"exec 2>&1\n{script}", check=False, limit_s=900)
-        assert done.returncode == 0, done.stdout
-        assert unmatched([line for block in blocks for line in block.expected], done.stdout) is None, done.stdout
+    own = READERS_OWN | {"my-lake": lake, f"registry.example.org/keelfs:{__version__}": containers.KEELFS}
+    own["cache_group=datasets"] = "cache_group=datasets, group_timeout=20s"  # for a busy machine
 
     def shell(script: str) -> str:
         return team.kubectl("exec", "daemonset/cache", "--", "sh", "-ec", script).stdout
 
-    *steps, clean_up = blocks_of(LARGE_JOBS)
-    follow(*steps)
+    *steps, clean_up = blocks_of(LARGE_JOBS, "kubernetes")
+    follow(steps, partial(in_shell, cluster.site, ""), own)
     assert {pod["spec"]["nodeName"] for pod in team.list("pod", "job-name")} == cluster.nodes.keys()
-    names, function = steps[1].script, steps[3].script.partition("in_parts export")[0]
+    names, function = "".join(f"{step.command}\n" for step in steps[1].steps), steps[3].steps[0].command + "\n"
 
     def run(script: str) -> None:
-        follow(Block("", names + script, False))
+        cluster.site.run("bash", "-e", "-o", "pipefail", "-c", with_names(names + script, own), limit_s=900)
 
     team.patch("secret", "bucket", {"stringData": {"KEELFS_UPLOAD_LIMIT": "10KiB"}})  # small files pass, and shards wait
     with ThreadPoolExecutor() as pool:
@@ -67,4 +64,4 @@ def test_a_reader_can_run_large_jobs_and_killed_parts_give_the_tree_of_one_impor
     whole = shell(DESCRIBE.format("whole"))
     assert len(whole.splitlines()) == 203
     assert shell(DESCRIBE.format("killed")) == shell(DESCRIBE.format("copy")) == whole
-    follow(steps[1], clean_up)
+    follow([steps[1], clean_up], partial(in_shell, cluster.site, ""), own)

@@ -5,22 +5,25 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
+from tests.examples.blocks import blocks_of
+from tests.examples.reader import follow
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.site import ROOT
 from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
-from tests.kubernetes.test_guides import blocks_of
-from tests.test_docs_examples import unmatched
+from tests.kubernetes.test_guides import READERS_OWN, in_shell
 
 pytestmark = pytest.mark.soak
 
+ENCRYPTION = "docs/guides/encrypt-a-volume.md"
 SMALL = {"meta": {"replicas": 1}, "controller": {"replicas": 1}}
 CACHE = "hostPath:/var/cache/keelfs"
 WRITE = "dd if=/dev/urandom of=/data/model bs=1M count={} conv=fsync,notrunc; md5sum </data/model"
@@ -114,18 +117,15 @@ def test_a_warmed_file_is_read_without_its_mount_pod_and_follows_changes_under_t
     eventually(lambda: lines()[-1] == changed != digest, "the change to reach the open descriptor")
 
 
+@pytest.mark.examples(page=ENCRYPTION)
 def test_an_encrypted_volume_as_in_the_guide_with_mount_pods_sidecars_and_a_rotation(
     release: Release, team: Namespace, home: Path
 ) -> None:
-    site, (*setup, rotation) = release.cluster.site, blocks_of("docs/guides/encrypt-a-volume.md")
+    site, (*setup, rotation) = release.cluster.site, blocks_of(ENCRYPTION, "kubernetes")
     (home / "packaging").symlink_to(ROOT / "packaging")
     (home / "keelfs-values.yaml").write_text(site.run("helm", "get", "values", "keelfs", "-n", "keelfs", "-o", "yaml").stdout)
 
-    def follow(script: str, expected: list[str]) -> None:
-        done = site.run("bash", "-e", "-o", "pipefail", "-c", f"exec 2>&1; cd {home}\n{script}", limit_s=600)
-        assert unmatched(expected, done.stdout) is None, done.stdout
-
-    follow("".join(block.script for block in setup), [line for block in setup for line in block.expected])
+    follow(setup, partial(in_shell, site, f"cd {home}"), READERS_OWN)
     team.claim("data", storageClassName="vault")
     for node in ("node1", "node2"):
         team.pod(node, "data", node=node)
@@ -136,7 +136,8 @@ def test_an_encrypted_volume_as_in_the_guide_with_mount_pods_sidecars_and_a_rota
     assert sum(path.stat().st_size for path in objects) > 5_000_000
     assert not [path for path in objects if b"top secret" in path.read_bytes()]
 
-    follow(setup[0].script.partition("(umask")[0] + rotation.script, rotation.expected)  # with the shell's functions
+    functions = "\n".join(step.command for step in setup[0].steps[:2])
+    follow([rotation], partial(in_shell, site, f"cd {home}\n{functions}"), READERS_OWN)
     mount = ClaimMount.of(release, team, "data", "node1")
     takeovers = mount.status()["takeovers"]
     release.namespace.delete("pod", mount.serving()["metadata"]["name"], wait=False)
