@@ -159,7 +159,12 @@ class SetAsideFiles:
         if made.HasField("lease"):
             self.meta.sender.send_frame(pb.ClientFrame(returned=[ino]))
         self._private[ino] = (self.meta.root, name)
+        self._show(self._private[ino])
         return ino
+
+    def _show(self, name: Name) -> None:
+        """Tell this mount's caches of a new name. The service tells only other mounts."""
+        self.meta.events.notification.emit(pb.Notification(inval_entry=pb.InvalEntry(parent=name[0], name=name[1])))
 
     # --- contents ---
 
@@ -252,6 +257,7 @@ class SetAsideFiles:
             last = pb.SetAttr(ino=ino, valid=valid, size=draft.size, mode=fields.mode & 0o700, mtime_ns=mtime_ns, cred=owner)
             await self._change(setattr=last)
             await self._change(link=pb.Link(ino=ino, parent=name[0], name=name[1], cred=owner))
+            self._show(name)
         finally:
             self.meta.release(ino)
 
