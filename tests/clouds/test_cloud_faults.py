@@ -531,4 +531,5 @@ def test_forked_workers_of_a_program_read_from_a_bucket(fake: FakeStore, home: P
         command, env = [sys.executable, "-c", _LOADER, cluster.url], {**cluster.env, "KEELFS_CACHE_SIZE": "0"}
         done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert done.stdout.split() == [str(1 << 20)] * 3, done.stderr
-    assert {(method, native) for method, key, native, _ in fake.seen if "/chunks/" in key} == {("PUT", True), ("GET", False)}
+    seen = {(method, native) for method, key, native, _ in fake.seen if "/chunks/" in key}
+    assert seen == {("PUT", True), ("HEAD", True), ("GET", False)}
