@@ -62,6 +62,9 @@ class MetaApi(Protocol):
     def is_leased(self, ino: int) -> bool:
         """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""
 
+    def write_back_bytes(self, ino: int) -> int:
+        """How much data a commit of this file may carry, to be stored in the background."""
+
     def hold(self, ino: int) -> None:
         """Add a reference that keeps the inode open at the server. The answer to an Open or a Create adds one by itself."""
 
