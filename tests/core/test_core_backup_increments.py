@@ -218,7 +218,7 @@ def test_an_interrupted_link_that_has_lost_its_last_frames_is_not_restored(tmp_p
 
 
 @pytest.mark.usefixtures("tiny_parts")
-@pytest.mark.parametrize("removed", ["0", "unfinished"])
+@pytest.mark.parametrize("removed", ["r0", "unfinished"])
 def test_a_backup_fails_if_the_attempt_that_it_continues_is_removed_meanwhile(tmp_path: Path, removed: str) -> None:
     series = interrupted_late(tmp_path)
     with pytest.raises(ClientError, match="was deleted"):

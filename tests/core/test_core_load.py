@@ -187,7 +187,7 @@ def test_limits_come_along_also_those_of_new_users() -> None:
     check_reload(world.txn)
 
 
-def test_a_trash_of_the_first_release_does_not_say_where_things_were() -> None:
+def test_a_loaded_trash_may_not_say_where_things_were() -> None:
     world, volume = begun()
     kept = Node(name=b".trash", mode=0o40755, flags=1 << 31 | 0x10)
     hour = Node(name=b"2026-12-18-05", mode=0o40755, parent=1, flags=1 << 31 | 0x10)

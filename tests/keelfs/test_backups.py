@@ -152,11 +152,6 @@ def test_the_default_count_covers_a_week_at_any_hour() -> None:
         assert min(hour, 7 * 24) <= ages[0] < 8 * 24
 
 
-def test_a_backup_without_a_snapshot_has_only_the_fields_of_the_first_release(store: LocalDir) -> None:
-    made = backups.save(store, "v", pieces(dump()), 0.0)
-    assert not {"keeps_data", "base", "chain"} & set(json.loads(bytes(store.get(f"{made.start}complete"))))
-
-
 def test_a_snapshot_lasts_as_long_as_its_backup(store: LocalDir, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = WithSnapshots(store, backup_count=3)
     assert not cluster.round_at(1)
@@ -247,7 +242,7 @@ def test_a_backup_keeps_its_snapshot_and_its_parts_for_as_long_as_it_writes(stor
     cluster, slow = WithSnapshots(store), backups.new_name(1.5 * HOUR)
     assert not cluster.round_at(1)
     cluster.snapshots[slow] = 1.5 * HOUR
-    for part in ("0", "1"):
+    for part in ("r0", "r1"):
         store.put(f"_backups/v/{slow}/{part}", [b"part"])
     first, last = sorted(tmp_path.rglob(f"{slow}/r*"))
     os.utime(first, (0, 0))

@@ -1,6 +1,7 @@
 """Backups of volumes' metadata, stored beside the objects that they refer to.
 
-    _backups/<prefix>/<time>_<id>/<number>      the records of a backup that has a snapshot, or else a dump, in parts
+    _backups/<prefix>/<time>_<id>/r<number>     the records of a backup that has a snapshot, in parts
+    _backups/<prefix>/<time>_<id>/<number>      or else a dump, in parts
     _backups/<prefix>/<time>_<id>/complete      written last: a description of the backup, as JSON
     _backups/<prefix>/<time>_<id>/unfinished    until then, for a full backup: the same, as of its last part
 
@@ -58,7 +59,7 @@ _UNFINISHED: Final = "unfinished"
 _DESCRIPTIONS: Final = (_COMPLETE, _UNFINISHED)
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|[0-9]+)")
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|r?[0-9]+)")
 
 
 class Link(NamedTuple):
@@ -121,7 +122,7 @@ def save(
             if spool.taken < PART_BYTES and kind != dump_frames.END:
                 continue
             part = b"".join(spool.take())
-            store.put(f"{made.start}{len(link.checksums)}", [part])
+            store.put(f"{made.start}{'r' if snapshot else ''}{len(link.checksums)}", [part])
             link = Link(link.name, link.size + len(part), (*link.checksums, zlib.crc32(part)))
             if snapshot and kind == dump_frames.BATCH and (position := Records.FromString(message).position.hex()):
                 # `unfinished` keeps the first attempt's name, because the position refers to its snapshot.
@@ -243,9 +244,9 @@ def _decoded(raw: bytes) -> Backup | None:
 
 
 def part_keys(prefix: str, of: Backup | Link) -> list[str]:
-    """The keys of a dump's or a link's parts."""
-    count = len(of.checksums) if isinstance(of, Link) else of.parts
-    return [f"{FOLDER}/{prefix}/{of.name}/{number}" for number in range(count)]
+    """The keys of a dump's or a link's parts. Those of links differ, so `remove` knows them without a description."""
+    letter, count = ("r", len(of.checksums)) if isinstance(of, Link) else ("", of.parts)
+    return [f"{FOLDER}/{prefix}/{of.name}/{letter}{number}" for number in range(count)]
 
 
 def expired(backups: list[Backup], keep: int) -> list[Backup]:
