@@ -300,7 +300,7 @@ async def test_the_holder_itself_recalls_nothing(held: Scene) -> None:
 @pytest.fixture
 def short_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fifth of a second, and not five."""
-    for module in ("lease.leasing", "lease.table", "serving.session_streams"):
+    for module in ("leader.leasing", "lease.table", "serving.session_streams"):
         monkeypatch.setattr(f"keelfs.metaserver.{module}.LEASE_S", 0.2)
 
 
