@@ -299,6 +299,7 @@ class Beside:
 
     async def compare(self) -> None:
         meta = self.leasing.meta
+        meta.router.journal.batcher.seal()  # as its timer would
         meta.router.held.return_all()
         meta.holding = False
         meta.deliver()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import random
+import tempfile
 import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -118,6 +119,17 @@ def stream_of(state: dict[bytes, bytes]) -> list[bytes]:
     return list(state_stream.encode(sorted(state.items())))
 
 
+async def state_in(chunks: list[bytes]) -> dict[bytes, bytes]:
+    """The state that a node has after it has installed them."""
+    with tempfile.TemporaryDirectory() as directory:
+        node = Node(LayeredStore.open(Path(directory, "state")))
+        try:
+            await node.applier.install(1, node.applier.digest, iter(chunks))
+            return pairs_of(node.store)
+        finally:
+            await node.end()
+
+
 def pairs_of(store: Store) -> dict[bytes, bytes]:
     return dict(store.full_scan())
 
@@ -128,7 +140,7 @@ async def test_a_capture_is_the_state_of_its_index_whatever_follows(node: Node) 
     assert (capture.index, capture.digest) == (50, node.applier.digest)
     node.apply(50)
     chunks = await asyncio.to_thread(lambda: list(capture.chunks()))
-    assert chunks == stream_of(node.history[50])
+    assert await state_in(chunks) == node.history[50]
     assert capture.closed
     with pytest.raises(OSError, match="closed"):
         next(capture.chunks())
@@ -152,7 +164,7 @@ async def test_captures_and_marks_during_checkpoints_are_exact(layered: Node) ->
         while not reading.done():
             node.apply(1)
             await asyncio.sleep(0)
-        assert await reading == stream_of(node.history[capture.index])
+        assert await state_in(await reading) == node.history[capture.index]
         digest = await node.applier.state_digest(marks[-1])
         assert (digest.state, digest.keys) == state_stream.digest_of(sorted(node.history[marks[-1]].items()))
         await checkpoint
@@ -249,6 +261,8 @@ async def test_captures_are_bounded_in_number(layered: Node) -> None:
 
 
 async def test_an_installed_state_is_the_other_nodes_at_its_index(node: Node, other: Node) -> None:
+    if isinstance(node.store, MemoryStore):  # it cannot read an LMDB file
+        other = Node(MemoryStore())
     other.apply(300)
     capture = await other.applier.capture()
     node.apply(7)

@@ -139,7 +139,7 @@ PIECE = st.builds(
     PAIRS,
 )
 SERVICE_OPS = st.one_of(
-    st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple), PAIRS),
+    st.builds(ops.GrowClone, U64, U64, U32, U64, U64, st.lists(PIECE, max_size=3).map(tuple)),
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),

@@ -118,8 +118,8 @@ async def test_the_hint_is_what_the_payload_decodes_to():
 async def test_a_large_step_of_a_clone_has_an_entry_of_its_own():
     log = SlowLog()
     writes = Writes(log, Clock(5), entry_bytes=3000)
-    piece = ClonePiece(0, acl=bytes(1000), chunks=((0, bytes(1000)),))
-    writes.submit(Item(1, 1, 0, ops.GrowClone(1, 1, 0, 1, 0, (piece,), ((7, bytes(1000)),))), None, lambda _: None, 0)
+    piece = ClonePiece(0, acl=bytes(1000), chunks=((0, bytes(2000)),))
+    writes.submit(Item(1, 1, 0, ops.GrowClone(1, 1, 0, 1, 0, (piece,))), None, lambda _: None, 0)
     submit(writes, 2)
     await turn()
     assert [seqs(hint) for _, hint, _ in log.proposed] == [[1]]
