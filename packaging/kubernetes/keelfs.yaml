@@ -736,7 +736,7 @@ spec:
           timeoutSeconds: 10
         resources:
           requests:
-            cpu: 20m
+            cpu: 100m
             memory: 128Mi
         securityContext:
           allowPrivilegeEscalation: false
@@ -777,7 +777,7 @@ spec:
         name: provisioner
         resources:
           requests:
-            cpu: 10m
+            cpu: 100m
             memory: 64Mi
         securityContext:
           allowPrivilegeEscalation: false
@@ -808,7 +808,7 @@ spec:
         name: resizer
         resources:
           requests:
-            cpu: 10m
+            cpu: 25m
             memory: 32Mi
         securityContext:
           allowPrivilegeEscalation: false
@@ -840,7 +840,7 @@ spec:
         name: snapshotter
         resources:
           requests:
-            cpu: 10m
+            cpu: 25m
             memory: 32Mi
         securityContext:
           allowPrivilegeEscalation: false

@@ -14,6 +14,7 @@ import yaml
 from keelfs.csi.names import CSI_PREFIX
 from keelfs.csi.node.daemon import running
 from keelfs.csi.node.host import Host
+from keelfs.csi.parameters import quantity
 from keelfs.csi.serving import Identity
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
@@ -35,6 +36,18 @@ def test_each_sidecar_gets_only_flags_that_it_has() -> None:
     assert given["provisioner"].extra_create_metadata
     with pytest.raises(SystemExit):
         flags.parse("resizer", found["provisioner"])
+
+
+def test_on_a_busy_node_the_controller_gets_as_much_cpu_as_a_metadata_pod() -> None:
+    """With a fifth of that, the provisioner lost its lease in a burst of claims."""
+    millicores = {
+        one["metadata"]["name"]: sum(
+            quantity(each["resources"]["requests"]["cpu"], 1000) for each in one["spec"]["template"]["spec"]["containers"]
+        )
+        for one in yaml.load_all(MANIFESTS.read_text(), yaml.CSafeLoader)
+        if one and one["kind"] in ("Deployment", "StatefulSet")
+    }
+    assert millicores["keelfs-controller"] >= millicores["keelfs-meta"]
 
 
 def test_the_defaults_need_no_snapshot_crds() -> None:

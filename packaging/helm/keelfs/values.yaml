@@ -152,26 +152,27 @@ controller:
   secretsInAllNamespaces: false  # true if a class names Secrets outside this namespace
   checkInterval: 5m  # of the health of all claims
   resources:
-    requests: {cpu: 20m, memory: 128Mi}
+    requests: {cpu: 100m, memory: 128Mi}
 
 # The standard CSI sidecars. The registrar runs beside the node plugin, the others beside the controller plugin.
+# On a busy node, the request sets their share of the CPU. Those of the controller exit if they stall for 10 s.
 sidecars:
   provisioner:
     image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
     extraArgs: []
     resources:
-      requests: {cpu: 10m, memory: 64Mi}
+      requests: {cpu: 100m, memory: 64Mi}
   resizer:
     image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
     extraArgs: []
     resources:
-      requests: {cpu: 10m, memory: 32Mi}
+      requests: {cpu: 25m, memory: 32Mi}
   snapshotter:
     enabled: true  # in a cluster without the snapshot CRDs, it logs errors and waits for them
     image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
     extraArgs: []
     resources:
-      requests: {cpu: 10m, memory: 32Mi}
+      requests: {cpu: 25m, memory: 32Mi}
   registrar:
     image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
     extraArgs: []
