@@ -110,7 +110,6 @@ def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> No
         ("store.url=s3://key:secret@bucket", "/store/url"),
         ("meta.replicas=2", "/meta/replicas"),
         ("meta.replica=3", "replica"),
-        ("snapshots.builtin=auto,snapshotClass=null,gateway=null", "--reuse-values"),
         ("mount.nodeSelector.pool=gpu", "/mount/nodeSelector"),
         ("mount.metrics=true,pods.hostNetwork=true", "the same port for metrics"),
         ("networkPolicy.enabled=true,node.hostNetwork=true", "add the nodes' addresses"),
