@@ -64,6 +64,4 @@ async def _content_for(api: Api, snapshot: Json, name: str) -> Json:
 
 
 def _is_due(snapshot: Json) -> bool:
-    """A snapshot of version 0.2 is ready, and lacks the finalizer."""
-    is_settled = at(snapshot, "status", "readyToUse") and objects.has_finalizer(snapshot, _FINALIZER)
-    return "deletionTimestamp" in snapshot["metadata"] or not is_settled
+    return "deletionTimestamp" in snapshot["metadata"] or not at(snapshot, "status", "readyToUse")
