@@ -76,6 +76,9 @@ class Model:
                 found += self.below([directory / entry.name], is_wanted) if is_directory(entry) else []
         return found
 
+    def open_on(self, mount: str) -> list[OpenFile]:
+        return [file for file in self.open_files if file.mount == mount]
+
     def remove(self, place: Place) -> None:
         shutil.rmtree(self.top / place)
 

@@ -126,8 +126,8 @@ class World:
     def publish(self, mounts: Iterable[str]) -> None:
         """Make what was written through the open files of these mounts visible everywhere."""
         for mount in mounts:
-            for file in self.model.open_files:
-                if file.mount == mount and file.is_dirty:
+            for file in self.model.open_on(mount):
+                if file.is_dirty:
                     os.fsync(file.real)
                     file.is_dirty = False
 

@@ -57,7 +57,7 @@ def restore_in_place(step: Step) -> None:
     """Which names stay hard links, and which open files keep their names, depends on what the restore must replace. The model
     does not know that. So the verb first closes all files, and afterwards removes the names that had hard links."""
     name, (area, tree) = step.pick([(name, one) for name, one in step.model.snapshots.items() if one.directory in AREAS])
-    step.world.close_files(file for file in step.model.open_files if file.mount == step.mount or not step.is_disturbed)
+    step.world.close_files(step.model.open_on(step.mount) if step.is_disturbed else step.model.open_files)
     if step.model.open_files:
         raise Skip  # their mount may be paused
     step.command("snapshot", "restore", step.target(area), name)

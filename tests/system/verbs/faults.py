@@ -101,7 +101,7 @@ def kill_mount(step: Step) -> None:
     world = step.world
     step.tell(PLAIN)
     world.sync([PLAIN])
-    world.close_files(file for file in step.model.open_files if file.mount == PLAIN)
+    world.close_files(step.model.open_on(PLAIN))
     world.submounts[PLAIN].check()
     world.submounts.pop(PLAIN).close()
     world.cluster.kill_mount(PLAIN)

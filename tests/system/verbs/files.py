@@ -18,7 +18,7 @@ from tests.system.tree import SET_TIMES_END_NS, difference
 
 _MODES: Final = (0o777, 0o777, 0o755, 0o666, 0o644, 0o600, 0o070)
 _XATTRS: Final = ("user.one", "user.two", "trusted.three")
-_OPEN_FILES_MAX: Final = 6
+_OPEN_FILES_MAX: Final = 4  # on each mount
 _TRASHED_MAX: Final = 4
 _PUNCH_HOLE: Final = 3  # with FALLOC_FL_KEEP_SIZE
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
@@ -228,7 +228,9 @@ def remove_xattr(step: Step) -> None:
 
 
 def _open_file(step: Step) -> OpenFile:
-    file = step.pick([file for file in step.model.open_files if file.mount == step.mount])
+    if not step.model.open_on(step.mount):
+        keep_open(step)
+    file = step.pick(step.model.open_on(step.mount))
     step.tell(f"the descriptor that was opened as {file.place}")
     return file
 
@@ -238,7 +240,7 @@ def keep_open(step: Step) -> None:
     """The oldest descriptor is closed to make room."""
     place, flags = step.file(), os.O_RDWR | step.pick([0, 0, os.O_APPEND])
     step.tell(f"{place} with flags {flags:#o}")
-    step.world.close_files([file for file in step.model.open_files if file.mount == step.mount][: -_OPEN_FILES_MAX // 2])
+    step.world.close_files(step.model.open_on(step.mount)[: 1 - _OPEN_FILES_MAX])
     real, modelled = (os.open(top / place, flags) for top in (step.top, step.model.top))
     step.model.open_files.append(OpenFile(place, step.mount, real, modelled))
 
