@@ -40,19 +40,19 @@ def moves_lose_times() -> None:
     defects.patch(move_keys, changes=changes)
 
 
-def keeps_old_pages() -> None:
-    """When another mount has changed a file, a mount forgets its attributes, but not its data."""
+def misses_writes() -> None:
+    """A mount ignores the invalidations that other mounts' writes cause, and follows all others."""
     from keelfs.client.files.metadata_cache import MetadataCache
 
     original = MetadataCache._changed
 
-    defects.patch(MetadataCache, _changed=lambda cache, ino, data: original(cache, ino, False))
+    defects.patch(MetadataCache, _changed=lambda cache, ino, data: data or original(cache, ino, data))
 
 
 OWN: Final = {
     "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
     "moves-lose-times": (SERVER, moves_lose_times),
-    "keeps-old-pages": (MOUNT, keeps_old_pages),
+    "misses-writes": (MOUNT, misses_writes),
 }
 DEFECTS: Final = OWN | {name: (one.where, one.patch) for name, one in defects.DEFECTS.items()}
 

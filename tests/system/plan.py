@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from random import Random
 from typing import Final, NamedTuple
 
@@ -74,10 +74,10 @@ def at_random(seed: int) -> Iterator[Round]:
         yield Round(mount, [[first], *chance.choice(beside.get(first.kind, [[]]))])
 
 
-def each_verb_once(seed: int, used: Container[str]) -> Iterator[Round]:
+def each_once(verbs: Iterable[Verb], seed: int, used: Container[str]) -> Iterator[Round]:
     """By kind, with a few file operations beside those that allow it. A verb gets further turns until the run has `used` it."""
     chance = Random(seed)
-    for one in sorted(VERBS, key=lambda one: one.kind) * _TURNS:
+    for one in sorted(verbs, key=lambda one: one.kind) * _TURNS:
         if one.name not in used:
             beside = [_draw(chance, 4, Kind.FILES)] if one.kind in (Kind.UPKEEP, Kind.FAULT) else []
             yield Round(chance.choice(MOUNTS), [[one], *beside])

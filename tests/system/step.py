@@ -26,6 +26,7 @@ SIZES: Final = (100, 4096, 60_000, 600_000, 1_500_000)
 _SIZE_WEIGHTS: Final = (6, 6, 6, 3, 1)
 _ENTRIES_MAX: Final = 60  # an area with more gets no new names, so that comparisons stay quick
 _DEPTH_MAX: Final = 5
+_FILES_IN_USE: Final = 0.3
 _LIBC: Final = ctypes.CDLL(None)
 
 
@@ -58,7 +59,10 @@ class Step:
         return self.pick(self.model.below(_areas(near)))
 
     def file(self, near: Place | None = None) -> Place:
-        return self.pick(self.model.below(_areas(near), is_file))
+        """Often one that a mount has open, because conflicts need two uses of the same file."""
+        files = self.model.below(_areas(near), is_file)
+        in_use = [file.place for file in self.model.open_files if file.place in files]
+        return self.pick(in_use if in_use and self.chance.random() < _FILES_IN_USE else files)
 
     def directory(self) -> Place:
         return self.pick(self.model.below(AREAS, is_directory))

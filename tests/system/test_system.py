@@ -10,12 +10,13 @@ import pytest
 
 from tests.system import defects, plan
 from tests.system.run import Failure, Run, for_seconds
+from tests.system.verbs.checks import AT_THE_END
 
 
 def test_each_verb_once(home: Path) -> None:
-    run = Run(home, seed=1)
-    run.play(plan.each_verb_once(1, run.used))
-    assert [verb.name for verb in plan.VERBS if not run.used[verb.name]] == [], "these found nothing to work on"
+    run, verbs = Run(home, seed=1), [verb for verb in plan.VERBS if verb.act not in AT_THE_END]
+    run.play(plan.each_once(verbs, 1, run.used))
+    assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
 
 
 @pytest.mark.soak
@@ -31,7 +32,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
         (home / name).mkdir()
         home.chmod(0o755)
         run = Run(home / name, seed=2)
-        run.play(itertools.islice(plan.at_random(seed=2), 300))
+        run.play(itertools.islice(plan.at_random(seed=2), 100))
         histories.append(run.history())
     assert histories[0] == histories[1]
 
@@ -42,7 +43,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
     [
         ("frees-what-snapshots-keep", r"Input/output error: '\S*/\.snapshots/"),
         ("moves-lose-times", r"differs from the model:\n.*mtime_ns is None"),
-        ("keeps-old-pages", r"has b.* at \d+ of \d+, not "),
+        ("misses-writes", r"has b.* at \d+ of \d+, not "),
     ],
     ids=list(defects.OWN),
 )

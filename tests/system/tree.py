@@ -50,11 +50,19 @@ def scan(top: Path) -> Tree:
                 if child != JUNCTION and not child.startswith(MOUNTED):
                     visit(os.path.normpath(f"{name}/{child}"))
         else:
-            data = os.fsencode(path.readlink()) if stat.S_ISLNK(found.st_mode) else path.read_bytes()
+            data = os.fsencode(path.readlink()) if stat.S_ISLNK(found.st_mode) else _read(path)
             tree[name] = Entry(*attributes, found.st_size, found.st_nlink, first_names.setdefault(found.st_ino, name), data)
 
     visit(".")
     return tree
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        error.filename = str(path)  # only `open` names it
+        raise
 
 
 def build(tree: Tree, top: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
+from typing import Final
 
 from tests.system.model import AREAS, VOLUMES
 from tests.system.plan import Kind, verb
@@ -79,13 +80,16 @@ def fsck(step: Step) -> None:
     step.command("fsck", "--deep", f"keel://{step.world.cluster.address}", "--processes", 1)
 
 
+#: The verbs that `final_check` includes.
+AT_THE_END: Final = (compare_warm_mounts, compare_fresh_mount, compare_mirror, fsck)
+
+
 def final_check(step: Step) -> None:
     """The last step of each run."""
-    for check in (compare_warm_mounts, compare_fresh_mount, compare_mirror):
+    for check in AT_THE_END:
         check(step)
     step.world.unmount()
     step.command("cluster", "verify", step.world.cluster.address)
-    fsck(step)
     assert not (complaints := step.world.complaints()), complaints[:5]
 
 

@@ -42,6 +42,21 @@ def replace(path: Path, data: bytes) -> int:
     return write(path, data, 0, os.O_CREAT | os.O_TRUNC)
 
 
+def utime(path: Path, time_ns: int) -> None:
+    os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
+
+
+def unpack(path: Path, data: bytes, time_ns: int) -> None:
+    """As tar does."""
+    with opened(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as fd:
+        os.write(fd, data)
+        os.utime(fd, ns=(time_ns, time_ns))
+
+
+def _time(step: Step) -> int:
+    return step.chance.randrange(SET_TIMES_END_NS)
+
+
 def _offset(step: Step, file: Place) -> int:
     """Mostly inside the file. A write beyond its end leaves a hole."""
     return step.chance.randint(0, min((step.model.top / file).stat().st_size * 5 // 4 + 100, SIZES[-1]))
@@ -52,7 +67,7 @@ def populate(step: Step) -> None:
     for area in AREAS:
         step.call(os.mkdir, area / "start", user=USER)
         for name, size in zip(NAMES, SIZES, strict=False):
-            step.call(replace, area / "start" / name, step.data(size), user=USER)
+            step.call(unpack, area / "start" / name, step.data(size), _time(step), user=USER)
 
 
 # -- data ----------------------------------------------------------------------------------------------------------------------
@@ -68,7 +83,7 @@ def create_many(step: Step) -> None:
     """Enough to take a lease. The longer runs put small files into packs."""
     directory, size_max = step.parent(), step.pick(SIZES[1:3])
     for number in range(step.pick([8, 8, 30, 80])):
-        step.call(replace, directory / f"many{number}", step.data(step.chance.randint(1, size_max)), user=ROOT)
+        step.call(unpack, directory / f"many{number}", step.data(step.chance.randint(1, size_max)), _time(step), user=ROOT)
 
 
 @verb(Kind.FILES, weight=10)
@@ -196,10 +211,7 @@ def chown(step: Step) -> None:
 
 @verb(Kind.FILES, weight=6)
 def set_time(step: Step) -> None:
-    def utime(path: Path, time_ns: int) -> None:
-        os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
-
-    step.call(utime, step.entry(), step.chance.randrange(SET_TIMES_END_NS))
+    step.call(utime, step.entry(), _time(step))
 
 
 @verb(Kind.FILES, weight=8)
