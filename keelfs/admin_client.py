@@ -30,6 +30,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
+from keelfs.protocol.volume_lists import all_volumes
 from keelfs.protos import (
     activity_pb2,
     activity_pb2_grpc,
@@ -92,10 +93,6 @@ class _NotHere(Exception):
         self.leader = leader
 
 
-class _UnknownCall(ClientError):
-    """The server is of an older release."""
-
-
 class _Referred(ClientError):
     """Another Raft group has to answer."""
 
@@ -150,17 +147,11 @@ class AdminClient:
     def groups(self, *, at_leader: bool = False) -> list[admin_pb2.RaftGroup]:
         """Empty in a cluster with one group. `at_leader`: with their loads, which needs the first group's leader."""
         request = admin_pb2.ListGroupsRequest(at_leader=at_leader)
-        try:
-            return list(self._call("ListGroups", request, reads=True).groups)
-        except _UnknownCall:
-            return []
+        return list(self._call("ListGroups", request, reads=True).groups)
 
     def copied_groups(self) -> admin_pb2.ListGroupsReply:
         """The groups as the first node that answers knows them, whichever group it belongs to."""
-        try:
-            reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
-        except _UnknownCall:
-            return admin_pb2.ListGroupsReply()
+        reply: admin_pb2.ListGroupsReply = self._call_node("ListGroups", admin_pb2.ListGroupsRequest(copied=True))
         self._locate(reply.groups)
         return reply
 
@@ -236,17 +227,21 @@ class AdminClient:
 
     def volumes(self) -> list[admin_pb2.Volume]:
         """Those of all Raft groups. It fails if one of them does not answer."""
-        reply = self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True)
+        reply = self.own_list()
         if not reply.has_groups:
             return list(reply.volumes)
         own = reply.volumes[0].group if reply.volumes else 0
         others = [client for number, client in self.each_group().items() if number != own]
         with ThreadPoolExecutor(len(others) or 1, "groups") as pool:
-            return joined_volumes([reply.volumes, *pool.map(AdminClient.own_volumes, others)])
+            return all_volumes([reply, *pool.map(AdminClient.own_list, others)], self.volume)
+
+    def own_list(self, *, attaching: str = "") -> admin_pb2.ListVolumesReply:
+        """List the volumes of this client's Raft group. `attaching`: only those with a junction to this one."""
+        return self._call("ListVolumes", admin_pb2.ListVolumesRequest(attaching=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
         """Those of this client's Raft group."""
-        return list(self._call("ListVolumes", admin_pb2.ListVolumesRequest(), reads=True).volumes)
+        return list(self.own_list().volumes)
 
     def volume(self, name: str) -> admin_pb2.Volume:
         return self._call("GetVolume", admin_pb2.GetVolumeRequest(name=name), reads=True)  # type: ignore[no-any-return]
@@ -420,7 +415,7 @@ class AdminClient:
 
     def save_image(self) -> Iterator[admin_pb2.ImagePiece]:
         """The state, piece by piece. While the node saves it, pieces without data show the progress."""
-        return self._pieces("SaveImage", admin_pb2.SaveImageRequest(progress=True))
+        return self._pieces("SaveImage", admin_pb2.SaveImageRequest())
 
     def repair(self, request: raft_pb2.Repair) -> int:
         """Change keys of a damaged state; returns how many. ESTALE: the state has changed since, and nothing was done."""
@@ -543,7 +538,7 @@ class AdminClient:
     def mark_digest(self, follows: int = 0, after: bytes = b"") -> admin_pb2.MarkDigestReply:
         """Log a marker; every node digests a range of keys at its index. The range continues that of the marker `follows`,
         whose end was `after`."""
-        request = admin_pb2.MarkDigestRequest(in_ranges=True, follows=follows, after=after)
+        request = admin_pb2.MarkDigestRequest(follows=follows, after=after)
         return self._call("MarkDigest", request, reads=True)  # type: ignore[no-any-return]
 
     # how calls are made
@@ -695,7 +690,7 @@ class AdminClient:
             late = ClientError(f"the server at {node} did not answer in time", exit_code=ExitCode.UNAVAILABLE)
             return _NotHere(late, None)
         if code is grpc.StatusCode.UNIMPLEMENTED and not trailers:
-            return _NotHere(_UnknownCall(f"the server at {node} does not know this call; upgrade the servers"), None)
+            return _NotHere(ClientError(f"the server at {node} does not know this call; upgrade the servers"), None)
         if trailers.get("keelfs-reason") == referral.REASON and trailers.get(referral.GROUP_KEY, "").isdecimal():
             there = _told(trailers.get(referral.ADDRESSES_KEY, "").split(","), parse_address(node))
             return _NotHere(_Referred(int(trailers[referral.GROUP_KEY]), there), None)
@@ -746,11 +741,6 @@ class AdminClient:
             return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
         why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
         return ClientError(why, exit_code=ExitCode.DENIED)
-
-
-def joined_volumes(lists: Iterable[Iterable[admin_pb2.Volume]]) -> list[admin_pb2.Volume]:
-    """The lists of several Raft groups as one, by name. A volume that moves meanwhile may be in two of them, or in none."""
-    return sorted({one.id: one for listed in lists for one in listed if not one.outdated}.values(), key=lambda one: one.name)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

@@ -57,12 +57,16 @@ Global___CreateVolumeRequest: _TypeAlias = CreateVolumeRequest  # noqa: Y015
 class ListVolumesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    ATTACHING_FIELD_NUMBER: _builtins.int
+    attaching: _builtins.str
     def __init__(
         self,
+        *,
+        attaching: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attaching", b"attaching"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -70,22 +74,36 @@ Global___ListVolumesRequest: _TypeAlias = ListVolumesRequest  # noqa: Y015
 
 @_typing.final
 class ListVolumesReply(_message.Message):
+    """the volumes of one Raft group"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUMES_FIELD_NUMBER: _builtins.int
     HAS_GROUPS_FIELD_NUMBER: _builtins.int
+    UNLISTED_FIELD_NUMBER: _builtins.int
+    PLACED_FIELD_NUMBER: _builtins.int
     has_groups: _builtins.bool
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Volume]: ...
+    @_builtins.property
+    def unlisted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the other names that this group has: of volumes that arrive or leave, or are damaged"""
+
+    @_builtins.property
+    def placed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """from the first group: all names with a place in the catalog"""
+
     def __init__(
         self,
         *,
         volumes: _abc.Iterable[Global___Volume] | None = ...,
         has_groups: _builtins.bool = ...,
+        unlisted: _abc.Iterable[_builtins.str] | None = ...,
+        placed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_groups", b"has_groups", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_groups", b"has_groups", "placed", b"placed", "unlisted", b"unlisted", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -222,7 +240,7 @@ class Volume(_message.Message):
     trash_inodes: _builtins.int
     """removed, but not deleted yet; not part of bytes_used and inodes_used"""
     can_snapshot: _builtins.bool
-    """BackupSnapshots works: the format has snapshots, and the volume can be changed here"""
+    """BackupSnapshots works: the volume can be changed here"""
     has_backup_snapshots: _builtins.bool
     outdated: _builtins.bool
     """its group was restored, and its name leads to another group"""
@@ -231,7 +249,7 @@ class Volume(_message.Message):
     moves: _builtins.int
     """how often it has moved to another group"""
     owner: _builtins.str
-    """the cluster id under which it owns its objects; empty from release 0.2"""
+    """the cluster id under which it owns its objects; empty if it has never moved"""
     @_builtins.property
     def quarantine(self) -> Global___Quarantine:
         """absent: it takes changes"""
@@ -2951,11 +2969,8 @@ Global___FinalizeReply: _TypeAlias = FinalizeReply  # noqa: Y015
 class MarkDigestRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    IN_RANGES_FIELD_NUMBER: _builtins.int
     FOLLOWS_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
-    in_ranges: _builtins.bool
-    """digest one range of keys; before format 8 that is the whole state"""
     follows: _builtins.int
     """the marker of the range before, if there is one"""
     after: _builtins.bytes
@@ -2963,13 +2978,12 @@ class MarkDigestRequest(_message.Message):
     def __init__(
         self,
         *,
-        in_ranges: _builtins.bool = ...,
         follows: _builtins.int = ...,
         after: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows", "in_ranges", b"in_ranges"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "follows", b"follows"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3075,16 +3089,12 @@ Global___RepairReply: _TypeAlias = RepairReply  # noqa: Y015
 class SaveImageRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    PROGRESS_FIELD_NUMBER: _builtins.int
-    progress: _builtins.bool
     def __init__(
         self,
-        *,
-        progress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

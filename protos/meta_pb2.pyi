@@ -184,11 +184,9 @@ class Attach(_message.Message):
     RELAYED_FIELD_NUMBER: _builtins.int
     ACKNOWLEDGES_FIELD_NUMBER: _builtins.int
     LEASES_FIELD_NUMBER: _builtins.int
-    RESERVES_OWNERS_FIELD_NUMBER: _builtins.int
     NEW_SECRET_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     ON_BEHALF_FIELD_NUMBER: _builtins.int
-    DECODES_FIELD_NUMBER: _builtins.int
     WAKES_FIELD_NUMBER: _builtins.int
     TRANSIENT_FIELD_NUMBER: _builtins.int
     DIAGNOSTIC_FIELD_NUMBER: _builtins.int
@@ -214,14 +212,10 @@ class Attach(_message.Message):
     """this client sends `heard`: the answers to others' changes wait for it"""
     leases: _builtins.bool
     """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
-    reserves_owners: _builtins.bool
-    """with `leases`: the client obeys Lease.limits_owners"""
     new_secret: _builtins.bytes
     """for a new session: 32 random bytes, its secret. Sent again, they give the same session again"""
     token: _builtins.str
     """counts instead of the connection's certificate (docs/concepts/grants.md)"""
-    decodes: _builtins.int
-    """1: this client knows compressed and encrypted objects; 2: encrypted spills too"""
     wakes: _builtins.bool
     """the client knows that `session` has expired, with its locks; resume it if it is dormant"""
     transient: _builtins.bool
@@ -233,7 +227,7 @@ class Attach(_message.Message):
     any_proxy: _builtins.bool
     """the same, but only a node that serves mounts already: the client does not know the cluster yet"""
     process: _builtins.int
-    """when the client was made, by its machine's CLOCK_BOOTTIME; 0 from release 0.2"""
+    """when the client was made, by its machine's CLOCK_BOOTTIME"""
     search: _builtins.int
     """counts that process's searches for a node. One search may attach at several nodes"""
     @_builtins.property
@@ -258,11 +252,9 @@ class Attach(_message.Message):
         relayed: _builtins.bool = ...,
         acknowledges: _builtins.bool = ...,
         leases: _builtins.bool = ...,
-        reserves_owners: _builtins.bool = ...,
         new_secret: _builtins.bytes = ...,
         token: _builtins.str = ...,
         on_behalf: Global___OnBehalf | None = ...,
-        decodes: _builtins.int = ...,
         wakes: _builtins.bool = ...,
         transient: _builtins.bool = ...,
         diagnostic: _builtins.bool = ...,
@@ -273,7 +265,7 @@ class Attach(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["on_behalf", b"on_behalf"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "consistency", b"consistency", "decodes", b"decodes", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "reserves_owners", b"reserves_owners", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledges", b"acknowledges", "any_node", b"any_node", "any_proxy", b"any_proxy", "client", b"client", "consistency", b"consistency", "diagnostic", b"diagnostic", "leases", b"leases", "new_secret", b"new_secret", "on_behalf", b"on_behalf", "open_inodes", b"open_inodes", "process", b"process", "protocol", b"protocol", "relayed", b"relayed", "search", b"search", "secret", b"secret", "session", b"session", "subdir", b"subdir", "token", b"token", "transient", b"transient", "volume", b"volume", "wakes", b"wakes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -322,17 +314,16 @@ class Attached(_message.Message):
     SETTINGS_JSON_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     RESUMED_FIELD_NUMBER: _builtins.int
+    LEASED_UNTIL_FIELD_NUMBER: _builtins.int
     CACHED_OPENS_FIELD_NUMBER: _builtins.int
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     PROTOCOL_FIELD_NUMBER: _builtins.int
     VOLUME_ID_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
-    CREATES_FILES_FIELD_NUMBER: _builtins.int
     LIMITED_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
     UNCACHED_FIELD_NUMBER: _builtins.int
-    LEASE_S_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     GRANT_JSON_FIELD_NUMBER: _builtins.int
@@ -347,14 +338,14 @@ class Attached(_message.Message):
     ttl_ms: _builtins.int
     """a session silent for this long is expired"""
     resumed: _builtins.bool
+    leased_until: _builtins.int
+    """the version of the session's last change under a lease that was not late"""
     cached_opens: _builtins.bool
     """the client may open files for reading first, and send Open afterwards"""
     snapshot: _builtins.int
     """the number of the snapshot that `root` is in; 0 if there is none, or it was deleted"""
     protocol: _builtins.int
     volume_id: _builtins.int
-    creates_files: _builtins.bool
-    """this leader takes CreateFiles"""
     limited: _builtins.bool
     """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
     sessions: _builtins.int
@@ -363,8 +354,6 @@ class Attached(_message.Message):
     """this stream has a lease, and ClientFrame.renew is answered"""
     uncached: _builtins.bool
     """the client has lost the right to cache: no change waits for it, so it must ask every time"""
-    lease_s: _builtins.int
-    """5, unless release 0.2 has opened the session. Later clients ignore it"""
     certificate_expires_s: _builtins.int
     """when the client's certificate or its CA expires; with a token, the signer's. 0 = it has none"""
     cluster: _builtins.str
@@ -388,17 +377,16 @@ class Attached(_message.Message):
         settings_json: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
         resumed: _builtins.bool = ...,
+        leased_until: _builtins.int = ...,
         cached_opens: _builtins.bool = ...,
         snapshot: _builtins.int = ...,
         protocol: _builtins.int = ...,
         volume_id: _builtins.int = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
-        creates_files: _builtins.bool = ...,
         limited: _builtins.bool = ...,
         sessions: _builtins.int = ...,
         renews: _builtins.bool = ...,
         uncached: _builtins.bool = ...,
-        lease_s: _builtins.int = ...,
         certificate_expires_s: _builtins.int = ...,
         cluster: _builtins.str = ...,
         grant_json: _builtins.str = ...,
@@ -407,7 +395,7 @@ class Attached(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "creates_files", b"creates_files", "grant_json", b"grant_json", "leader", b"leader", "lease_s", b"lease_s", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "cached_opens", b"cached_opens", "certificate_expires_s", b"certificate_expires_s", "cluster", b"cluster", "grant_json", b"grant_json", "leader", b"leader", "leased_until", b"leased_until", "limited", b"limited", "protocol", b"protocol", "proxied", b"proxied", "renews", b"renews", "resumed", b"resumed", "root", b"root", "secret", b"secret", "session", b"session", "sessions", b"sessions", "settings_json", b"settings_json", "snapshot", b"snapshot", "ttl_ms", b"ttl_ms", "uncached", b"uncached", "volume_id", b"volume_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -591,6 +579,7 @@ class Request(_message.Message):
     SEEN_FIELD_NUMBER: _builtins.int
     FOUND_FIELD_NUMBER: _builtins.int
     BEFORE_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
     LOOKUP_FIELD_NUMBER: _builtins.int
     GETATTR_FIELD_NUMBER: _builtins.int
     READLINK_FIELD_NUMBER: _builtins.int
@@ -663,6 +652,8 @@ class Request(_message.Message):
     """
     before: _builtins.bytes
     """the attribute values that it replaces"""
+    late: _builtins.bool
+    """set by the leader, for the log: other mounts may have used the directory since `at_ns`"""
     @_builtins.property
     def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the inodes that its existing names led to"""
@@ -801,6 +792,7 @@ class Request(_message.Message):
         seen: _builtins.int = ...,
         found: _abc.Iterable[_builtins.int] | None = ...,
         before: _builtins.bytes = ...,
+        late: _builtins.bool = ...,
         lookup: Global___Lookup | None = ...,
         getattr: Global___GetAttr | None = ...,
         readlink: Global___ReadLink | None = ...,
@@ -864,7 +856,7 @@ class Request(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
@@ -1831,13 +1823,20 @@ Global___Unlink: _TypeAlias = Unlink  # noqa: Y015
 
 @_typing.final
 class RmDir(_message.Message):
+    """-> attr, parent_attr"""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    MARK_FIELD_NUMBER: _builtins.int
+    MARK_VALUE_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
+    mark: _builtins.bytes
+    mark_value: _builtins.bytes
+    """if set: ENODATA unless the directory has this "user." attribute with this value"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -1846,10 +1845,12 @@ class RmDir(_message.Message):
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        mark: _builtins.bytes = ...,
+        mark_value: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "name", b"name", "parent", b"parent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "mark", b"mark", "mark_value", b"mark_value", "name", b"name", "parent", b"parent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3249,7 +3250,7 @@ class Response(_message.Message):
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
-    """of ReadDir.from_name, for the next page. Absent: a 0.2 server has answered in cookie order"""
+    """of ReadDir.from_name, for the next page"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DirEntry]: ...
     @_builtins.property
@@ -3322,15 +3323,13 @@ class Response(_message.Message):
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
         changed: _abc.Iterable[_builtins.int] | None = ...,
         schedule: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
-        next_name: _builtins.bytes | None = ...,
+        next_name: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "statfs", b"statfs"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_name", b"_next_name", "attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__next_name: _TypeAlias = _typing.Literal["next_name"]  # noqa: Y015
-    _WhichOneofArgType__next_name: _TypeAlias = _typing.Literal["_next_name", b"_next_name"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__next_name) -> _WhichOneofReturnType__next_name | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Response: _TypeAlias = Response  # noqa: Y015
 
@@ -3346,7 +3345,6 @@ class Lease(_message.Message):
     VALUES_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     LIMITS_OWNERS_FIELD_NUMBER: _builtins.int
-    LOADS_FIELD_NUMBER: _builtins.int
     PARTIAL_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     LIST_AFTER_FIELD_NUMBER: _builtins.int
@@ -3357,8 +3355,6 @@ class Lease(_message.Message):
     """identifies the innermost quota that applies; empty: none does"""
     limits_owners: _builtins.bool
     """a local change needs headroom for the users and groups that it charges (AcquireLease.owners)"""
-    loads: _builtins.bool
-    """the leader knows AcquireLease.name, so the client may forget entries"""
     partial: _builtins.bool
     """the records are only those of the directory itself"""
     list_after: _builtins.int
@@ -3382,14 +3378,13 @@ class Lease(_message.Message):
         values: _abc.Iterable[_builtins.bytes] | None = ...,
         limit: _builtins.bytes = ...,
         limits_owners: _builtins.bool = ...,
-        loads: _builtins.bool = ...,
         partial: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.bytes] | None = ...,
         list_after: _builtins.int | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "list_after", b"list_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "loads", b"loads", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_list_after", b"_list_after", "format", b"format", "ino", b"ino", "keys", b"keys", "limit", b"limit", "limits_owners", b"limits_owners", "list_after", b"list_after", "names", b"names", "partial", b"partial", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__list_after: _TypeAlias = _typing.Literal["list_after"]  # noqa: Y015
     _WhichOneofArgType__list_after: _TypeAlias = _typing.Literal["_list_after", b"_list_after"]  # noqa: Y015

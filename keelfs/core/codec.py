@@ -20,7 +20,7 @@ from keelfs.core.result import Result
 
 VERSION: Final = 1
 #: The format of the records that leases carry, and of a state until it is raised (keys.FORMAT, cluster/formats.py).
-FORMAT_VERSION: Final = 7
+FORMAT_VERSION: Final = 8
 MARK: Final = b"\x01"
 
 _NS: Final = 1_000_000_000
@@ -54,7 +54,7 @@ _LONG: Final = 0x20
 _COUNTER: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
-_ACKED: Final = struct.Struct(">BQIIQ")
+_ACKED: Final = struct.Struct(">BQIIQQ")
 _DOOMED: Final = struct.Struct(">BIIq")
 _LEDGER: Final = struct.Struct(">BQQQQI")
 #: For a volume with features switched off: their bits.
@@ -62,6 +62,8 @@ _LEDGER_WITHOUT: Final = struct.Struct(">BQQQQIB")
 _WITHOUT_ACL: Final = 1
 #: For a volume with a trash: the same bits, and its days.
 _LEDGER_TRASH: Final = struct.Struct(">BQQQQIBI")
+#: For a volume that has moved to another store: the same, and its lowest new slice.
+_LEDGER_MOVED: Final = struct.Struct(">BQQQQIBIQ")
 _TRASH: Final = struct.Struct(">BQI")
 _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
@@ -88,12 +90,14 @@ class Doomed(NamedTuple):
 class Acked(NamedTuple):
     """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
     `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect;
-    while the session is being deleted, that of the last deleted result."""
+    while the session is being deleted, that of the last deleted result. `leased_until`: the version of the last such change
+    that was not late. Until then, no other session had changed what the leases of its journal cover."""
 
     seq: int
     volume: int
     dormant: int = 0
     journaled: int = 0
+    leased_until: int = 0
 
 
 class Ledger(NamedTuple):
@@ -356,8 +360,8 @@ def decode_backlog(value: bytes) -> tuple[int, bool]:
     return after, bool(again)
 
 
-def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0) -> bytes:
-    return _ACKED.pack(VERSION, seq, volume, dormant, journaled)
+def encode_acked(seq: int, volume: int, dormant: int = 0, journaled: int = 0, leased_until: int = 0) -> bytes:
+    return _ACKED.pack(VERSION, seq, volume, dormant, journaled, leased_until)
 
 
 @lru_cache(1024)  # a session's operations read the same value many times
@@ -378,9 +382,11 @@ def encode_ledger(ledger: Ledger) -> bytes:
 
 
 def encode_ledger_of(used: int, inodes: int, settings: Settings) -> bytes:
-    capacity, capacity_inodes, inline, acl, trash_days = settings
+    capacity, capacity_inodes, inline, acl, trash_days, slices_min = settings
+    without = 0 if acl else _WITHOUT_ACL
+    if slices_min:
+        return _LEDGER_MOVED.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days, slices_min)
     if trash_days:
-        without = 0 if acl else _WITHOUT_ACL
         return _LEDGER_TRASH.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days)
     if acl:
         return _LEDGER.pack(VERSION, used, inodes, capacity, capacity_inodes, inline)
@@ -391,11 +397,12 @@ def decode_ledger(value: bytes) -> Ledger:
     if len(value) == _LEDGER.size:
         used, inodes, capacity, capacity_inodes, inline = _unpack(_LEDGER, value, "ledger")
         return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline))
-    if len(value) == _LEDGER_TRASH.size:
-        used, inodes, capacity, capacity_inodes, inline, without, days = _unpack(_LEDGER_TRASH, value, "ledger")
-        if without not in (0, _WITHOUT_ACL) or not days:
+    if len(value) in (_LEDGER_TRASH.size, _LEDGER_MOVED.size):
+        layout = _LEDGER_TRASH if len(value) == _LEDGER_TRASH.size else _LEDGER_MOVED
+        used, inodes, capacity, capacity_inodes, inline, without, *rest = _unpack(layout, value, "ledger")
+        if without not in (0, _WITHOUT_ACL) or not rest[-1]:
             raise _corrupt("ledger", value)
-        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, days))
+        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, *rest))
     used, inodes, capacity, capacity_inodes, inline, without = _unpack(_LEDGER_WITHOUT, value, "ledger")
     if without != _WITHOUT_ACL:
         raise _corrupt("ledger", value)

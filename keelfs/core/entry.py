@@ -141,6 +141,8 @@ class RmDir:
     parent: Ino
     name: bytes
     cred: Cred
+    mark: bytes = b""  # an extended attribute that the directory must have
+    mark_value: bytes = b""
 
 
 @_value
@@ -583,7 +585,6 @@ class GrowClone:
     numbers: int  # the copy's maximum number of inodes; only used in the first step
     at: int  # how many inodes the copy already has
     pieces: tuple[ClonePiece, ...]
-    inline: tuple[tuple[int, bytes], ...] = ()  # slices and their bytes
 
 
 @_value
@@ -719,8 +720,9 @@ class Item(NamedTuple):
     acked_seq: int
     op: Op
     at_ns: int = 0
-    identity: str = ""  # who asked the service for it, on the admin port; only the changelog uses it
+    identity: str = ""  # who asked the service for it, on the admin port
     after: int = 0  # the seq of an item with `at_ns` that this one builds on
+    is_late: bool = False  # it has `at_ns`, and the leader cannot tell that its lease has lasted
 
 
 class Entry(NamedTuple):

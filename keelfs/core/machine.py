@@ -109,7 +109,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.Rename: Operation(rename.apply, volumes.of_parent),
     entry.SetAttr: Operation(setattr.apply),
     entry.CommitSlices: Operation(commit_slices.apply, needs_space=True),
-    entry.CreateFiles: Operation(create_files.apply, needs_space=True, since=formats.BATCHES),
+    entry.CreateFiles: Operation(create_files.apply, needs_space=True),
     entry.SetXattr: Operation(xattr.set_xattr, needs_space=True),
     entry.RemoveXattr: Operation(xattr.remove_xattr, volumes.of_ino),
     entry.LeaseIds: Operation(lease_ids.apply),
@@ -124,10 +124,10 @@ OPS: Final[dict[type, Operation]] = {
     entry.CompactChunk: Operation(compact_chunk.apply),
     entry.Repack: Operation(repack.apply),
     entry.Clone: Operation(clone.apply, needs_space=True),
-    entry.CreateSnapshot: Operation(snapshot.create, volumes.of_ino, needs_space=True, since=formats.SNAPSHOTS),
-    entry.DeleteSnapshot: Operation(snapshot.delete, volumes.stated, since=formats.SNAPSHOTS),
-    entry.HoldSnapshot: Operation(snapshot.hold, volumes.stated, since=formats.SNAPSHOTS),
-    entry.ScheduleSnapshots: Operation(snapshot.set_schedule, volumes.stated, since=formats.SNAPSHOTS),
+    entry.CreateSnapshot: Operation(snapshot.create, volumes.of_ino, needs_space=True),
+    entry.DeleteSnapshot: Operation(snapshot.delete, volumes.stated),
+    entry.HoldSnapshot: Operation(snapshot.hold, volumes.stated),
+    entry.ScheduleSnapshots: Operation(snapshot.set_schedule, volumes.stated),
     entry.GrowClone: Operation(grow_clone.apply, volumes.stated, needs_space=True),
     entry.DropClone: Operation(drop_clone.apply, volumes.of_clone, when_replaced=True),
     entry.OpenSession: Operation(session.open_session, volumes.stated, in_quarantine=True, when_replaced=True),
@@ -138,7 +138,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.DestroyVolume: Operation(destroy_volume.apply, volumes.stated, in_quarantine=True),
     entry.SetVolume: Operation(set_volume.apply, volumes.stated),
     entry.SetQuota: Operation(set_quota.apply, volumes.stated),
-    entry.SetJunction: Operation(set_junction.apply, volumes.of_parent, needs_space=True, since=formats.GROUPS),
+    entry.SetJunction: Operation(set_junction.apply, volumes.of_parent, needs_space=True),
     entry.RemoveTree: Operation(remove.remove_tree, volumes.of_parent),
     entry.Sweep: Operation(sweep.apply, volumes.stated, when_replaced=True),
     entry.Reap: Operation(reap.apply, volumes.of_inodes, when_replaced=True),
@@ -157,15 +157,13 @@ OPS: Final[dict[type, Operation]] = {
     entry.AddGrant: Operation(grant_table.add, when_replaced=True),
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
     entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True, when_frozen=True),
-    entry.LeaveVolume: Operation(
-        leave_volume.apply, volumes.stated, in_quarantine=True, when_replaced=True, when_frozen=True, since=formats.GROUPS
-    ),
-    entry.ReceiveVolume: Operation(receive_volume.apply, volumes.stated, when_frozen=True, since=formats.GROUPS),
-    entry.RaiseNumbers: Operation(receive_volume.raise_numbers, since=formats.GROUPS),
+    entry.LeaveVolume: Operation(leave_volume.apply, volumes.stated, in_quarantine=True, when_replaced=True, when_frozen=True),
+    entry.ReceiveVolume: Operation(receive_volume.apply, volumes.stated, when_frozen=True),
+    entry.RaiseNumbers: Operation(receive_volume.raise_numbers),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
-    entry.SetGroup: Operation(catalog.set_group, since=formats.GROUPS),
-    entry.SetPlace: Operation(catalog.set_place, since=formats.GROUPS),
-    entry.JoinCatalog: Operation(catalog.join, since=formats.GROUPS),
+    entry.SetGroup: Operation(catalog.set_group),
+    entry.SetPlace: Operation(catalog.set_place),
+    entry.JoinCatalog: Operation(catalog.join),
 }
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
@@ -183,8 +181,9 @@ def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
     return _apply(txn, entry, succession.fence(txn))
 
 
-def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result]:
-    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all."""
+def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result | None]:
+    """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all. None
+    is no result, but a further place to pause: saving for snapshots may take much longer than the operation."""
     return _steps(txn, entry, succession.fence(txn))
 
 
@@ -198,17 +197,21 @@ def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Resul
 def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None) -> list[Result]:
     """Like `apply`, for callers that already know whether another cluster has replaced this one. `apply_one` applies an
     ordinary entry, or each record of a mirror's entry; None means without containment."""
-    return list(_steps(txn, entry, fence, apply_one))
+    return _results(_steps(txn, entry, fence, apply_one))
+
+
+def _results(steps: Iterable[Result | None]) -> list[Result]:
+    return [result for result in steps if result is not None]
 
 
 def _steps(
     txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None
-) -> Iterable[Result]:
+) -> Iterable[Result | None]:
     if entry.items and type(entry.items[0].op) is MirrorRecord:
         records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
         if len(records) == len(entry.items):
             _tick(txn, entry)
-            return mirror.follow(txn, records, apply_one or _apply)
+            return mirror.follow(txn, records, apply_one or _steps)
     if entry.volume and moves.is_frozen(txn, entry.volume):
         return _apply_frozen(txn, entry)
     if apply_one is not None:
@@ -219,11 +222,11 @@ def _steps(
 
 
 def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
-    (result,) = mirror.follow(txn, (record,), _apply)
+    (result,) = _results(mirror.follow(txn, (record,), _apply))
     return result
 
 
-def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result]:
+def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result | None]:
     version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
     return _in_order(txn, version, times, entry, None if fence is None else partial(_refusal, fence=fence))
 
@@ -237,7 +240,7 @@ def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
 
 def _in_order(
     txn: WriteTxn, version: int, times: _Times, entry: Entry, refusal: Callable[[Item], Result | None] | None
-) -> Iterator[Result]:
+) -> Iterator[Result | None]:
     """Apply the items, and save after each what snapshots need: queries may run between two."""
     preserver = preserving.Preserver(txn, entry.volume, version) if preserving.is_needed(txn, entry.volume) else None
     txn = preserver or txn
@@ -245,16 +248,17 @@ def _in_order(
     for item in entry.items:
         if preserver is not None and type(item.op) is Repair:  # it would write the accounts of earlier items as its own
             accounting.settle()
-            preserver.save()
+            yield from preserver.save()
         accounting.is_journaled = bool(item.at_ns)
         result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
-        if preserver is not None:
-            # A repair mends the snapshots that share the damaged keys, too.
-            (preserver.discard if type(item.op) is Repair else preserver.save)()
+        if preserver is not None and type(item.op) is Repair:
+            preserver.discard()  # a repair mends the snapshots that share the damaged keys, too
+        elif preserver is not None:
+            yield from preserver.save()
         yield result
     accounting.close()
     if preserver is not None:
-        preserver.save()
+        yield from preserver.save()
 
 
 def _tick(txn: WriteTxn, entry: Entry) -> _Times:
@@ -287,7 +291,7 @@ def _apply_apart(
     for item in entry.items:
         try:
             buffer, refusal = RecordingBuffer(txn), partial(_refusal, fence=fence, volume=volume, held=held)
-            (result,) = _in_order(buffer, version, times, entry._replace(items=(item,)), refusal)
+            (result,) = _results(_in_order(buffer, version, times, entry._replace(items=(item,)), refusal))
             buffer.replay()
             results.append(result)
         except DETERMINISTIC as error:
@@ -357,31 +361,33 @@ def _apply_item(
     """Apply an item, or return `refusal` if that is set. An item that was applied before gets its stored result in either
     case."""
     session, seq, (entry_ns, now_ns) = item.session, item.seq, times
-    volume = journaled = 0
+    volume = journaled = leased_until = 0
     if session:
         value = txn.get(keys.session_acked(session))
         if value is None:
             return Result(errno.ESTALE, f"session {session} is not open")
-        acked, volume, dormant, journaled = codec.decode_acked(value)
+        acked, volume, dormant, journaled, leased_until = codec.decode_acked(value)
         if dormant:
             return Result(errno.ESTALE, f"session {session} has expired")
         if item.acked_seq > acked:
             acked = _forget(txn, session, acked, item.acked_seq)
-            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled))
+            txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, journaled, leased_until))
         if 0 < seq <= acked:
             return Result(errno.EINVAL, f"seq {seq} was acknowledged (up to {acked}), its result is forgotten")
     if not seq:
-        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times), item.op)
+        return refusal or _run(txn, Context(version, now_ns, session, volume, 0, accounting, *times, item.identity), item.op)
     key = keys.result(session, seq)
     kept = txn.get(key)
     if kept is not None:
         return codec.decode_result(kept)._replace(again=True)
     if refusal is not None:
         return refusal
-    ctx = Context(version, journal_time(item.at_ns, now_ns), session, volume, seq, accounting, entry_ns, now_ns)
+    made_ns = journal_time(item.at_ns, now_ns)
+    ctx = Context(version, made_ns, session, volume, seq, accounting, entry_ns, now_ns, is_late=item.is_late)
     result = _run(txn, ctx, item.op) if item.after <= journaled else _CANCELLED
     if session and item.at_ns and not result.errno:
-        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled)))
+        leased_until = leased_until if item.is_late else version
+        txn.put(keys.session_acked(session), codec.encode_acked(acked, volume, 0, max(seq, journaled), leased_until))
     if session:
         txn.put(key, codec.encode_result(result))
     return result

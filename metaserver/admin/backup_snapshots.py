@@ -11,7 +11,7 @@ import os
 
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core.cluster import formats, mirror, succession
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.core.paging import Paged
@@ -24,8 +24,8 @@ from keelfs.metaserver.replica import backup_state
 
 
 def are_possible(txn: ReadTxn) -> bool:
-    """False before the format has snapshots, and in a cluster that may change nothing."""
-    return formats.of_state(txn) >= formats.SNAPSHOTS and mirror.find(txn) is None and succession.fence(txn) is None
+    """False in a cluster that may change nothing."""
+    return mirror.find(txn) is None and succession.fence(txn) is None
 
 
 def exist(txn: ReadTxn, volume: Volume) -> bool:
@@ -44,11 +44,10 @@ async def create(leader_state: LeaderState, volume: Volume, backup: str, by: str
 
 
 async def delete(txn: ReadTxn, leader_state: LeaderState, volume: Volume, backup: str, by: str) -> None:
-    """A snapshot that is mounted stays; a later backup tries again. Raises AdminError."""
+    """Raises AdminError."""
     if (one := backup_state.snapshot_of(txn, volume, backup)) is not None:
         result = await leader_state.writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT), by=by)
-        if result.errno != errno.EBUSY:
-            _require(result, errno.ENOENT, "deleted")
+        _require(result, errno.ENOENT, "deleted")
 
 
 async def ages_s(txn: ReadTxn, volume: Volume, steady_ns: int) -> dict[str, float]:

@@ -49,7 +49,7 @@ _Collected = tuple[meta_pb2.Lease, list[Inode]]
 
 
 def _with_records(found: dict[bytes, bytes], *, is_partial: bool = False) -> meta_pb2.Lease:
-    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), loads=True, partial=is_partial)
+    return meta_pb2.Lease(format=codec.FORMAT_VERSION, keys=found, values=found.values(), partial=is_partial)
 
 
 def _grant_allows(stream: Stream, inode: Inode) -> bool:
@@ -58,8 +58,7 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """`may_grant`: whether a volume allows a session leases now. `clock_ns`: the time of day that the next log entry would
-    get. `clock`: monotonic seconds."""
+    """`may_grant`: whether a volume allows a session leases now. `clock`: monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -68,7 +67,6 @@ class Lessor:
     open_files: OpenFiles
     interest: CacheInterest
     may_grant: Callable[[int, int], bool]
-    clock_ns: Callable[[], int]
     clock: Callable[[], float]
     _removed: list[int] = field(default_factory=list)  # directories that the current entry has removed
 
@@ -92,14 +90,16 @@ class Lessor:
         if not is_load:
             self.table.add(directory.ino, lease)
 
+        request_id = request.id  # the request itself may be large
+
         def answer(is_open_elsewhere: bool) -> None:
             stream.in_flight -= 1
             if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
             if not is_open_elsewhere and self.table.get(directory.ino) is lease:
-                self._send(stream, stream.frame.responses.add(id=request.id), directory.ino, lease, message)
+                self._send(stream, stream.frame.responses.add(id=request_id), directory.ino, lease, message)
             else:
-                wire.encode_error(stream.frame, request.id, FsError(errno.EAGAIN, "another mount uses the directory"))
+                wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
         stream.in_flight += 1
@@ -141,12 +141,11 @@ class Lessor:
             stream.collected_until_s = max(stream.collected_until_s, began_s - CREDIT_S) + (self.clock() - began_s) / SHARE
 
     def _is_free(self, stream: Stream, file: Inode) -> bool:
-        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress. Its ctime must
-        not be in the future, because the leaseholder's late changes would conflict with it."""
+        """Whether a lease may cover a file: no other session has it open, and no change of it is in progress."""
         if not _grant_allows(stream, file):
             return False
         open_elsewhere = self.open_files.is_open_elsewhere(stream.session, file.ino)
-        return not open_elsewhere and not self.admission.is_changing(file.ino) and file.ctime_ns <= self.clock_ns()
+        return not open_elsewhere and not self.admission.is_changing(file.ino)
 
     def _offer(self, stream: Stream, directory: Inode) -> Lease | None:
         """A lease on the directory, if the session may have one."""
@@ -154,7 +153,6 @@ class Lessor:
         if (
             not stream.leases
             or stream.is_uncached
-            or (self.admission.limits_owners(volume) and not stream.reserves_owners)
             or not directory.is_dir
             or not _grant_allows(stream, directory)
             or table.count(session) >= HELD_MAX
@@ -163,8 +161,6 @@ class Lessor:
         if not table.is_available(session, volume, directory.ino) or not self.may_grant(volume, session):
             return None
         if self.admission.is_changing(directory.ino, directory.parent) or self.txn.get(keys.tree(directory.ino)) is None:
-            return None
-        if directory.ctime_ns > self.clock_ns():
             return None
         if next(islice(quotas.above(self.txn, directory.ino), footprint.LEASED_DEPTH_MAX + 1, None), None) is not None:
             return None

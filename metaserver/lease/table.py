@@ -28,6 +28,7 @@ from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
 from keelfs.protos import meta_pb2
+from keelfs.protos.lease_times import LEASE_S
 from keelfs.raft.answers import settle
 
 REPORT: Final[int] = meta_pb2.Recall.REPORT
@@ -94,7 +95,6 @@ class LeaseTable:
         self._held_back: dict[int, list[Callable[[], None]]] = {}  # by volume; wait for _ALL_BUT_ONE
         self._late: set[int] = set()  # sessions that may send late changes
         self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
-        self._overtaken: dict[int, set[int]] = {}  # by late session: inodes that others are known to have changed since
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
         self.headroom = Headroom(txn)
         self.get = self._leases.get
@@ -207,10 +207,6 @@ class LeaseTable:
     def may_go_on(self, session: int) -> bool:
         """Whether the session has leases under which it may make further changes."""
         return session in self._held and session not in self._late and (session, EVERYTHING) not in self._recalls
-
-    def overtaken(self, session: int) -> set[int]:
-        """For a late session: the inodes that others have changed since its lease ended. The caller adds to the set."""
-        return self._overtaken.setdefault(session, set())
 
     def revoked_from(self, ino: int) -> list[int]:
         """The late sessions whose lease on this directory was revoked."""
@@ -355,7 +351,6 @@ class LeaseTable:
         """The session holds nothing any more, and has no changes left to send."""
         self._late.discard(session)
         self._revoked.pop(session, None)
-        self._overtaken.pop(session, None)
         self._drop_all(session)
 
     def look(self) -> None:
@@ -363,7 +358,7 @@ class LeaseTable:
         now_s = self._clock()
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
-            horizon_s = now_s - (0.0 if session is None else session.lease_s)
+            horizon_s = now_s - LEASE_S
             is_silent = session is None or session.heard_s <= horizon_s  # then its lease period is over: it uses no lease
             if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])

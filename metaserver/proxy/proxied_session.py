@@ -35,7 +35,6 @@ from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
-from keelfs.protos.lease_times import LEASE_S
 
 #: Answered here too, for the inodes of a mounted snapshot.
 _OF_SNAPSHOTS: Final = READS | {"open", "statfs", "resolve", "file_urls", "read_block"}
@@ -128,7 +127,6 @@ class ProxiedSession:
 
     def __init__(self, proxy: Proxy, session: LiveSession, channel: Channel | None, attached: meta_pb2.Attached | None) -> None:
         self.session: Final = session
-        session.lease_s = LEASE_S  # that of the link, even if release 0.2 has promised more
         self.stream: Stream | None = None
         #: The mount may hold directories, or has not told the leader yet that its old caches are gone. So it renews there.
         self.may_lease = attached is not None and not attached.snapshot
@@ -141,7 +139,7 @@ class ProxiedSession:
         self._report = b""
         self._gist: int | None = None  # of the last report that was kept
         self._reported_s = -math.inf
-        self._acked_seq = 0  # as the leader was last told
+        self._acked_seq = -1  # as the leader was last told; it needs a first frame to trust the attach
         self._heartbeat_due_s = -math.inf  # the leader would not keep a session dormant that it has never heard from
         self._heartbeat_s = (attached.ttl_ms / 1000 if attached is not None else proxy.ttl_s) / _HEARTBEATS_PER_TTL
 
@@ -159,7 +157,7 @@ class ProxiedSession:
             own = meta_pb2.Attached(cached_opens=attached.cached_opens, renews=attached.renews, uncached=attached.uncached)
             attached.CopyFrom(self._attached)
             attached.cached_opens, attached.renews, attached.uncached = own.cached_opens, own.renews, own.uncached
-        attached.proxied, attached.lease_s = True, int(self.session.lease_s)
+        attached.proxied = True
 
     def join(self, stream: Stream) -> None:
         self.stream = stream
@@ -206,14 +204,14 @@ class ProxiedSession:
             self._proxy.renewals.ask(stream)
         return True
 
-    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[wire.Received]) -> list[wire.Received]:
+    def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         stream, here, there, is_dropped = self.stream, [], [], False
         assert stream is not None
-        for received in requests:
-            request, raw = received
+        for raw in requests:
+            request = wire.decode_request(raw)
             kind = request.WhichOneof("op") or ""
             if self._is_for_here(stream, request, kind):
-                here.append(received)
+                here.append(raw)
             elif self.is_cut_off:
                 is_dropped = True  # the mount sends it again on its next stream
             else:

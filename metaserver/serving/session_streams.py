@@ -25,7 +25,7 @@ from keelfs.base.paced import paced
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import machine, reads
 from keelfs.core.access import grant as grants
-from keelfs.core.cluster import catalog, formats, mirror
+from keelfs.core.cluster import catalog, mirror
 from keelfs.core.entry import AddGrant, CloseSession, Item, LeaveVolume, Result, RevokeGrant, SetLock, SetPlace, SetVolume
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -55,7 +55,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.metaserver.store.errors import StoreFull
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
-from keelfs.protos.lease_times import CACHED_S
+from keelfs.protos.lease_times import CACHED_S, LEASE_S
 from keelfs.protos.meta_pb2 import End, Notification
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
 
@@ -315,7 +315,8 @@ class SessionStreams:
             self._hear(session, stream, frame)
             # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
             # and otherwise waits in the lane. `_hear` came first, so a busy identity loses no lease by waiting.
-            is_passed_on = frame.detach and stream in self._forwarded
+            detach = frame.detach
+            is_passed_on = detach and stream in self._forwarded
             has_work = frame.requests or frame.released or frame.opened or frame.returned or is_passed_on
             if not has_work and stream.free_until_s <= began_s and len(raw) <= REPORT_BYTES_MAX:
                 stream.free_until_s = max(stream.free_until_s, began_s - _FREE_FRAMES * _FREE_FRAME_S) + _FREE_FRAME_S
@@ -324,9 +325,9 @@ class SessionStreams:
                 lane.finish(began_s)
             else:
                 if has_work:
-                    lane.put_off(partial(self._handle, session, stream, frame, began_s), size)
+                    lane.put_off(partial(self._handle_later, session, stream, raw, began_s), size)
                 lane.received(began_s)
-            if frame.detach:
+            if detach:
                 stream.detaching = True
                 if stream not in self._forwarded:  # otherwise the source ends the session
                     lane.put_off(lambda: self._tasks.start(self._detach(session, stream)))
@@ -480,7 +481,6 @@ class SessionStreams:
         if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
             stream.snapshot = view.snapshot.number
         stream.leases = attach.leases and wants_cache and forwarded is None and not stream.snapshot
-        stream.reserves_owners = attach.reserves_owners
         # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
         stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(self._txn) is None
         return stream
@@ -509,12 +509,10 @@ class SessionStreams:
             volume = reads.volume(self._txn, volume.id)  # its settings may have changed while the attach waited
         attached.settings_json = mirror.settings_for_mount(self._txn, volume)
         attached.ttl_ms = int(self._sessions.ttl_s * 1000)
-        attached.resumed = resumed
+        attached.resumed, attached.leased_until = resumed, reads.leased_until(self._txn, session.id) if resumed else 0
         attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
         attached.cached_opens = stream.cached_opens
-        attached.creates_files = stream.leases and formats.of_state(self._txn) >= formats.BATCHES
-        attached.lease_s = int(session.lease_s)
-        stream.lease_ends_s = self._resources.clock() + session.lease_s
+        stream.lease_ends_s = self._resources.clock() + LEASE_S
         attached.protocol = wire.PROTOCOL
         attached.volume_id = volume.id
         attached.cluster = mirror.owner_of(self._txn, volume.id, self._resources.cluster_id())
@@ -542,8 +540,11 @@ class SessionStreams:
         """Handle the part of a frame that must not wait for a turn: renewal, acknowledgements, report. Raises FrameError."""
         if frame.HasField("attach"):
             raise wire.FrameError("`attach` is for the first frame of a stream only")
-        session.is_searching = False
-        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else session.lease_s)
+        if session.is_searching:
+            session.is_searching = False
+            self._open_files.confirm(session.id)
+            self._sessions.listed(session)
+        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else LEASE_S)
         if (forwarded := self._forwarded.get(stream)) is not None:
             forwarded.hear(frame)
         if frame.leaves:
@@ -561,24 +562,39 @@ class SessionStreams:
             else:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
 
+    def _handle_later(self, session: LiveSession, stream: Stream, raw: bytes, arrived_s: float) -> None:
+        """Handle a frame that has waited. Like requests, frames wait encoded."""
+        self._handle(session, stream, wire.decode_frame(raw), arrived_s)
+
     def _handle(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, arrived_s: float) -> None:
         """Handle the rest of a frame: released and opened inodes, returned leases, requests. Raises FrameError."""
         if frame.released:
             self._open_files.release(session.id, frame.released)
         if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
             frame.ClearField("released")
-            stream.lane.interrupt(partial(self._handle, session, stream, frame, arrived_s))
+            stream.lane.interrupt(partial(self._handle_later, session, stream, frame.SerializeToString(), arrived_s))
             return
-        requests = wire.decode_requests(frame)
+        requests = frame.requests[:]
         if self._activity is not None:
             self._activity.time_some(stream, requests, arrived_s)
         if frame.returned:
             stream.recalls = max(stream.recalls - len(frame.returned), 0)
             self._leases.returned(session.id, frame.returned)
         if (forwarded := self._forwarded.get(stream)) is not None:
-            requests = forwarded.pass_on(frame, requests)
-        if requests:
+            self._pass_on(session, stream, forwarded, frame, requests)
+        elif requests:
             self._requests.carry_out(session, stream, requests)
+
+    def _pass_on(
+        self, session: LiveSession, stream: Stream, forwarded: Forwarded, frame: meta_pb2.ClientFrame, requests: list[bytes]
+    ) -> None:
+        """Forward a frame, and carry out the requests that stay here. A long one takes several steps."""
+        if rest := requests[(count := wire.decodable_together(requests)) :]:
+            last = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
+            frame.detach = False
+            stream.lane.interrupt(partial(self._pass_on, session, stream, forwarded, last, rest))
+        if here := forwarded.pass_on(frame, requests[:count]):
+            self._requests.carry_out(session, stream, here)
 
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
         """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""

@@ -10,6 +10,8 @@ log reached which steady time, and hands out nothing in the first `delay_s` of a
 
 The queue is state that no quota counts. So each announcement also surveys a part of it. A volume with a capacity takes no new
 data while its clients leave too many slices in the queue, and the slices of one volume cannot hide those of another.
+Even then, each identity may add a reserve of slices, and one more for each that it deletes. So one that deletes nothing is
+refused, and the others go on.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
+from keelfs.base.shares import RESERVE_MAX
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
@@ -34,6 +37,8 @@ CLAIM_LIMIT: Final = 1024
 CLAIM_DEFAULT: Final = 256
 CLAIM_S: Final = 60.0
 CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
+#: The same for an identity in one volume. It is below UNDELETED_FREE, so that its claims alone cannot stop other writers.
+IDENTITY_CLAIMED_MAX: Final = 2 * CLAIMED_MAX
 #: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 4096
 #: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
@@ -48,6 +53,7 @@ _POINTS: Final = 16
 class _Claim(NamedTuple):
     session: int
     lapses_s: float
+    owner: tuple[str, int]  # the name of the identity, and the volume
 
 
 class _Point(NamedTuple):
@@ -84,23 +90,27 @@ class Deletes:
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
         self._counted: Counter[int] = Counter()  # in the one before
         self._starts: dict[int, int] = {}  # by volume: claims look after this slice, if the queue is long
+        self._owed: dict[int, Counter[str]] = {}  # by volume, while it has too many: the slices added less those deleted
 
     @property
     def claimed(self) -> int:
         return len(self._claims)
 
-    def claim(self, session: int, volume: int, limit: int) -> list[Doomed]:
-        """Claim slices for this session to delete: at most `limit` (0: the default), and none while it has CLAIMED_MAX."""
+    def claim(self, session: int, volume: int, limit: int, name: str = "") -> list[Doomed]:
+        """Claim slices for this session to delete: at most `limit` (0: the default), and none while it or the identity `name`
+        has its maximum."""
         self._note()
         now_s = self._clock()
         if now_s < self._barren_until_s.get(volume, 0.0):
             return []
-        claimed = sum(claim.session == session and claim.lapses_s > now_s for claim in self._claims.values())
-        limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimed)
+        owner = name, volume
+        claimers = [claim.session for claim in self._claims.values() if claim.owner == owner and claim.lapses_s > now_s]
+        limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimers.count(session))
+        limit = min(limit, IDENTITY_CLAIMED_MAX - len(claimers)) if name else limit
         lapses_s = now_s + CLAIM_S
         taken = self._due(volume, limit)
         for slice_ in taken:
-            self._claims[slice_.slice] = _Claim(session, lapses_s)
+            self._claims[slice_.slice] = _Claim(session, lapses_s, owner)
         return taken
 
     @property
@@ -111,7 +121,8 @@ class Deletes:
         """Drop the claims on deleted slices."""
         assert isinstance(item.op, ops.FinishDeletes)
         for slice_ in item.op.slices:
-            self._claims.pop(slice_, None)
+            if (claim := self._claims.pop(slice_, None)) is not None and claim.owner[1] in self._owed:
+                self._owed[claim.owner[1]][claim.owner[0]] -= 1
 
     def drop_session(self, session: LiveSession) -> None:
         """Release the session's claims."""
@@ -134,15 +145,17 @@ class Deletes:
             if chosen.stream is not None:
                 chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, CLAIM_LIMIT))))
 
-    def refusal(self, volume: int, txn: ReadTxn) -> FsError | None:
-        """The error for new data, if the volume's clients have left too many slices in the queue."""
+    def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
+        """The error for so many new slices of the identity `name`, if the volume's clients have left too many in the queue."""
         undeleted = max(self._counting.get(volume, 0), self._counted.get(volume, 0))
         capacity = statfs(txn, volume).settings.capacity_bytes if undeleted > UNDELETED_FREE else 0
-        if capacity and undeleted > UNDELETED_FREE + capacity // UNIT:
-            return FsError(
-                errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects"
-            )
-        return None
+        if not capacity or undeleted <= UNDELETED_FREE + capacity // UNIT:
+            self._owed.pop(volume, None)
+            return None
+        if name and (owed := self._owed.setdefault(volume, Counter()))[name] < RESERVE_MAX:
+            owed[name] += slices
+            return None
+        return FsError(errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects")
 
     def _survey(self) -> Counter[int]:
         """Look at the next part of the queue. Returns how many of its slices may be claimed, by volume."""

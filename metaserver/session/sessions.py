@@ -24,16 +24,15 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequenc
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.shares import leaves_reserve
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, Session
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
-from keelfs.metaserver.limits.owners import leaves_reserve
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.session import lease_period
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
@@ -74,6 +73,7 @@ class LiveSession:
         "client",
         "closing",
         "fenced",
+        "first_attach_s",
         "has_leased",
         "has_reported_store",
         "heard_s",
@@ -82,8 +82,8 @@ class LiveSession:
         "is_returning",
         "is_searching",
         "is_transient",
+        "is_unlisted",
         "is_vouched",
-        "lease_s",
         "opened_index",
         "permit",
         "process",
@@ -103,7 +103,6 @@ class LiveSession:
         self.volume = record.volume
         self.root = record.root
         self.secret = record.secret
-        self.lease_s = lease_period.of_secret(record.secret)
         self.client = record.client
         self.opened_index = record.opened_index
         self.identity = record.identity
@@ -113,6 +112,8 @@ class LiveSession:
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
         self.heard_s = heard_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
+        self.is_unlisted = awaited  # its open files are unknown: its client may have given up each attach at this leader
+        self.first_attach_s = math.inf  # at this leader
         self.is_returning = awaited  # it is awaited, or has lost its stream with the link of a proxy
         self.is_vouched = False  # it is awaited, and a proxy still serves its client
         self.has_leased = awaited  # it has had an exclusive lease, or may have had one
@@ -129,11 +130,6 @@ class LiveSession:
     def certificate(self) -> Verified | None:
         """That authenticated its last stream at this leader."""
         return self.permit.caller.certificate if self.permit is not None else None
-
-    @property
-    def idle_s(self) -> float:
-        """The silence after which a new session may replace this one. A long lease must be over by then."""
-        return max(IDLE_S, self.lease_s) if lease_period.is_long(self.secret) else IDLE_S
 
     def require_current(self, attach: Attach) -> None:
         """Raise AttachRefused if the attach belongs to a search that is over, or to an earlier process. A busy node may take
@@ -166,7 +162,7 @@ class Sessions:
         on_all_back: Callable[[], None] = lambda: None,
     ) -> None:
         """`is_needed`: whether the client would lose anything if the session were closed. `on_woken`: a dormant session is
-        open again. `on_all_back` is called when every loaded session has reconnected or ended."""
+        open again. `on_all_back` is called when every loaded session has listed its open files, or has ended."""
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
@@ -179,6 +175,7 @@ class Sessions:
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
         self._awaited = 0
+        self._unlisted: set[LiveSession] = set()
         self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
         self.ttl_s = ttl_s
         self._on_woken = on_woken
@@ -194,9 +191,10 @@ class Sessions:
                 self.dormant.add(record)
                 continue
             self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
-            self._by_secret[lease_period.random_part(record.secret)] = record.session
+            self._by_secret[record.secret] = record.session
             self._awaited += 1
-        if not self._awaited:
+            self._unlisted.add(self._live[record.session])
+        if not self._unlisted:
             self._on_all_back()
 
     def unload(self, numbers: Iterable[int]) -> None:
@@ -277,8 +275,8 @@ class Sessions:
     async def wake(self, number: int, secret: bytes, permit: Permit, limits: Sequence[SessionLimit]) -> None:
         """Open a session again if it is dormant and the client's own; `resume` tells whether it is open then. Raises
         AttachRefused, ReplicationError."""
-        random, identity = lease_period.random_part(secret), permit.caller.identity
-        while (under_way := self._opening.get(random)) is not None:
+        identity = permit.caller.identity
+        while (under_way := self._opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         if (live := self._live.get(number)) is not None and live.closing and not live.fenced:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
@@ -288,7 +286,7 @@ class Sessions:
         if number in self.dormant.closing:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         if hmac.compare_digest(record.secret, secret):
-            async with self._admitting(random, Occupant(identity, record.volume, permit), limits, replaces=True):
+            async with self._admitting(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
                 await self._writes.call(
                     ops.OpenSession(record.volume, record.root, b"", record.client, record.identity, number)
                 )
@@ -335,9 +333,8 @@ class Sessions:
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
             return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
-        wait_s = max((one.idle_s for one in opened), default=IDLE_S)
         detail = (
-            f"{why}, and each mount, clone and compact takes one; end one, wait {wait_s:g} s if one has crashed, "
+            f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
             "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
         )
         raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
@@ -353,15 +350,14 @@ class Sessions:
             await self.close(gone, expired=True)
 
     def _dispensable(self) -> LiveSession | None:
-        """The session that has been silent longest and is not needed. Awaited sessions are excluded, because their open files
-        are unknown."""
-        silent = [one for one in self._live.values() if one.stream is None and not one.awaited and not one.closing]
+        """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
+        silent = [one for one in self._live.values() if one.stream is None and not one.is_unlisted and not one.closing]
         silent = [one for one in silent if not one.used or self._is_idle(one)]
         silent.sort(key=lambda one: (one.used, one.heard_s))
         return next((one for one in silent if not self._is_needed(one)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
-        return self.silent_s(session) > session.idle_s
+        return self.silent_s(session) > IDLE_S
 
     @property
     def handlers(self) -> Handlers:
@@ -385,9 +381,8 @@ class Sessions:
         if record is None or record.dormant or number in self._live:
             return  # closed by the same entry
         self._live[number] = self._unproxied[number] = LiveSession(record, self._clock(), awaited=False)
-        random = lease_period.random_part(record.secret)
-        self._by_secret[random] = number
-        if (admitted := self._admitted.pop(random, None)) is not None:
+        self._by_secret[record.secret] = number
+        if (admitted := self._admitted.pop(record.secret, None)) is not None:
             self._live[number].permit = admitted.permit
         if item.op.wakes:
             self.dormant.remove(number)
@@ -408,17 +403,25 @@ class Sessions:
         return live
 
     def connect(self, session: LiveSession, stream: Stream) -> None:
-        """Make `stream` the session's current stream, and end an older one. Call this once the session's open files are
-        known."""
+        """Make `stream` the session's current stream, and end an older one."""
         if session.stream is not None:
             session.stream.make_way(stream.process)
         session.stream = stream
         self._note_stream(session)
         session.heard_s = now_s = self._clock()
+        session.first_attach_s = min(session.first_attach_s, now_s)
         if session.is_returning:
             self._returned = 1 + (self._returned if now_s < self._returned_s + RETURNING_S else 0)
             self._returned_s, session.is_returning = now_s, False
         self._is_back(session)
+
+    def listed(self, session: LiveSession) -> None:
+        """The client uses the stream of its last attach, so that has listed all its open files. Or it never will."""
+        if session.is_unlisted:
+            session.is_unlisted = False
+            self._unlisted.discard(session)
+            if not self._unlisted:
+                self._on_all_back()
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
         """Note that `stream` is gone. The session continues until it expires."""
@@ -473,12 +476,15 @@ class Sessions:
         self._returned_s = min(self._returned_s + seconds, now)
         for session in self._live.values():
             session.heard_s = min(session.heard_s + seconds, now)
+            session.first_attach_s += seconds
 
     async def sweep(self) -> None:
         """Close the sessions that have expired, and the dormant ones that cannot be kept."""
         horizon_s = self._clock() - self.ttl_s
+        for session in [one for one in self._unlisted if self._is_overdue(one, one.first_attach_s)]:
+            self.listed(session)  # or a client that only attaches would keep all removed files from being deleted
         for session in [live for live in self._live.values() if live.heard_s < horizon_s]:
-            if session.closing or not self._is_overdue(session):
+            if session.closing or not self._is_overdue(session, session.heard_s):
                 continue
             try:
                 await self.close(session, expired=True)
@@ -509,16 +515,14 @@ class Sessions:
 
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)
-        return record is not None and lease_period.random_part(record.secret) in self._opening
+        return record is not None and record.secret in self._opening
 
-    def _is_overdue(self, session: LiveSession) -> bool:
+    def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()
-        if session.used and lease_period.is_long(session.secret):  # an earlier leader may have had a longer time to live
-            ttl_s = max(ttl_s, session.lease_s)
         is_away = session.is_returning or session.is_searching  # its client may have given up the last attach
         if is_away and now_s < self._returned_s + RETURNING_S:
             ttl_s += min(self._returned * EXTENSION_S, EXTENSION_MAX_S)
-        return session.heard_s < now_s - ttl_s
+        return since_s < now_s - ttl_s
 
     def _closed(self, session: LiveSession, *, expired: bool) -> None:
         if session.stream is not None:
@@ -531,14 +535,13 @@ class Sessions:
     def _remove(self, session: LiveSession) -> None:
         self._live.pop(session.id, None)
         self._unproxied.pop(session.id, None)
-        self._by_secret.pop(lease_period.random_part(session.secret), None)
+        self._by_secret.pop(session.secret, None)
         session.stream = None
         self._on_closed(session)
         self._is_back(session)
+        self.listed(session)
 
     def _is_back(self, session: LiveSession) -> None:
         if session.awaited:
             session.awaited = session.is_vouched = False
             self._awaited -= 1
-            if not self._awaited:
-                self._on_all_back()

@@ -695,6 +695,7 @@ spec:
   template:
     metadata:
       annotations:
+        keelfs.io/snapshot-class: "false"
         prometheus.io/port: "7425"
         prometheus.io/scrape: "true"
       labels:
@@ -997,7 +998,7 @@ spec:
             - sh
             - -c
             - keelfs cluster promote $POD keel://keelfs-meta.keelfs.svc,localhost
-              --timeout 30s
+              --timeout 30s --no-wait-for-groups
           failureThreshold: 100000
           periodSeconds: 2
           timeoutSeconds: 90

@@ -24,7 +24,7 @@ from tests.access.intruder import Intruder, intrude
 from tests.access.test_ways_out import Scene
 from tests.metaserver.stream_peer import ino_of
 
-LEASES = {"leases": True, "acknowledges": True, "reserves_owners": True}
+LEASES = {"leases": True, "acknowledges": True}
 MIB = 1 << 20
 HOUR_NS = 3600 * 10**9
 
@@ -84,6 +84,26 @@ async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: i
     while not (await journal(street.hostile, pb.Fallocate(ino=street.own.file, offset=at, length=step))).errno:
         at += step
     await street.assert_bob_can_write()
+
+
+async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
+    own = street.own
+    await street.limit(own.top, 1000 * MIB)
+    first = (await street.hostile.ask(pb.LeaseIds(kind=ops.LEASE_SLICES, count=40))).first
+
+    def write(number: int, size: int) -> pb.CommitSlices:
+        row = [pb.NewSlice(chunk=at, slice=first + 10 * number + at, size=size, len=size) for at in range(10)]
+        return pb.CommitSlices(ino=own.file, slices=row)
+
+    ino_of(await street.hostile.ask(write(0, 64 * MIB)))
+    await lease(street.hostile)
+    for number in (1, 2, 3):  # ten bytes make each snapshot keep 640 MiB
+        await street.site.apply(ops.CreateSnapshot(own.top, b"%d" % number, ops.ROOT))
+        ino_of(await journal(street.hostile, write(number, 1)))
+    added = 0
+    while not (await journal(street.hostile, pb.Fallocate(ino=own.file, offset=(1 << 30) + added, length=20 * MIB))).errno:
+        added += 20 * MIB
+    assert 0 < added <= WINDOW_BYTES
 
 
 @pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])

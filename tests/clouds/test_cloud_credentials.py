@@ -18,16 +18,18 @@ from keelfs.admin.node import bucket_keys
 from keelfs.cli.commands.volume import _sources
 from keelfs.client.blocks.url_source import Urls
 from keelfs.client.data.presigned import PresignedStore
+from keelfs.core.data import sources
 from keelfs.csi.node import credentials as node
 from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
+from keelfs.metaserver.buckets import Block
 from keelfs.objects.cloud import connection
 from keelfs.objects.cloud.account import Request
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.connection import Connection
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
-from keelfs.objects.volume_settings import VolumeSettings, stored_source
+from keelfs.objects.volume_settings import VolumeSettings
 from tests.clouds.fake_store import Call, FakeStore, google_key
 from tests.integration.object_servers import KEY, SECRET
 
@@ -169,6 +171,29 @@ def test_a_google_workload_identity(fake: FakeStore, connect: Connect, tmp_path:
         CloudStore(store.bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", text),)).probe()
 
 
+def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore) -> None:
+    def probe(**fields: str) -> None:
+        with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:
+            store.probe()
+
+    bucket, key = Bucket.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
+    with FakeStore().running() as internal:
+        with pytest.raises(NoCredentials, match="token_uri must be"):
+            probe(token_uri=f"{internal.endpoint}/token")
+        assert not internal.tokens
+    probe(universe_domain="tenant.invalid")  # the library would derive the names of servers from it
+    assert fake.tokens == 1
+
+
+async def test_a_mirror_signs_no_upload_of_a_checked_copy_to_its_own_store(fake: FakeStore) -> None:
+    stores = {name: f"s3://{name.replace('_', '-')}?endpoint={fake.endpoint}" for name in ("store", "near_store")}
+    volume = bucket_keys.BucketKeys().of_volume("v", json.dumps(stores), "cluster")
+    with mock.patch.object(volume, "_require_writable"):
+        ordinary, checked = [(await volume.sign([Block(number, 0, 1)], writing=True))[0] for number in (1025, 1024)]
+    assert [url.split("/")[3] for url in ordinary.put] == ["near-store", "store"]
+    assert [url.split("/")[3] for url in (*checked.put, *checked.get)] == ["store", "store"]
+
+
 def test_an_azure_identity(fake: FakeStore, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("IDENTITY_ENDPOINT", f"{fake.endpoint}/token")
     monkeypatch.setenv("IDENTITY_HEADER", "any")
@@ -192,13 +217,12 @@ def test_a_token_needs_tls(connect: Connect, url: str) -> None:
         connect(url).probe()
 
 
-def test_a_source_in_any_cloud_is_stored_as_version_0_2_accepts_it() -> None:
-    urls = ("s3://b/p?region=x", "gs://b/p", "az://b/p?account=name")
-    stored = list(map(stored_source, urls))
-    assert all(one.startswith("s3://") for one in stored)
-    assert VolumeSettings.parse(json.dumps({"store": "s3://b", "sources": stored})).sources == urls
+def test_a_source_may_be_in_any_cloud() -> None:
+    urls = ["s3://b/p?region=x", "gs://b/p", "az://b/p?account=name"]
+    stored = sources.checked({"store": "s3://b", "sources": urls})
+    assert list(VolumeSettings.parse(json.dumps(stored)).sources) == urls
 
 
 def test_a_source_does_not_replace_one_of_the_same_name_in_another_cloud() -> None:
     volume = mock.Mock(settings_json=json.dumps({"store": "s3://b", "sources": ["s3://lake/p"]}))
-    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", stored_source("gs://lake/p")]
+    assert _sources(volume, ["gs://lake/p"], []) == ["s3://lake/p", "gs://lake/p"]

@@ -11,6 +11,7 @@ import stat
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lease_scene import Mount, Scene, scene
@@ -21,8 +22,10 @@ from test_filesystem_names import answer
 from keelfs.base.errors import FsError
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.data.volume_store import VolumeStore
-from keelfs.client.operations import FATTR_MODE
+from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
+from keelfs.core import reads
 from keelfs.core.entry import RENAME_EXCHANGE
+from keelfs.core.inode import acl
 from keelfs.metaserver.session import dormant
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
@@ -121,6 +124,33 @@ async def test_its_own_earlier_truncation_is_not_taken_for_a_write_of_another_mo
     assert await both.two.read("d/f") == MINE
 
 
+async def test_its_own_late_append_does_not_hide_the_write_of_another_mount(both: Scene) -> None:
+    async with both.away():
+        await both.one.write("d/f", b"1", os.O_APPEND)
+        await both.one.write("d/slow", OTHER)  # its pack holds the rest back until the append is applied
+        both.store.open.clear()
+        await both.one.write("d/f", b"mine")
+        await both.expire()
+        await both.two.write("d/f", b"2", os.O_APPEND)
+    state, ino = both.harness.server.store, await both.two.ino("d/f")
+    await until(lambda: reads.getattr(state, ino).size == len(OLD) + 2, "the append")
+    both.store.open.set()
+    assert await set_aside(both) == {"d/f": b"mine"}
+    assert await both.two.read("d/f") == OLD + b"21"
+
+
+async def test_a_leader_that_does_not_know_its_earlier_late_change_sets_nothing_aside(both: Scene) -> None:
+    both.store.open.clear()
+    async with both.away():
+        await both.one.write("d/f", MINE)
+        await both.expire()
+    await until(lambda: len(both.one.meta.router.journal) == 1, "the answer to the truncation")
+    both.harness.server.leader_state.leasing.admission._conflicts._own.clear()  # as after a failover
+    both.store.open.set()
+    await both.one.sync()
+    assert await both.two.read("d/f") == MINE
+
+
 async def test_a_late_chmod_does_not_undo_a_newer_one(both: Scene) -> None:
     async with both.away():
         await both.one.write("d/f", MINE)
@@ -159,8 +189,65 @@ async def test_files_of_a_directory_that_is_gone_go_to_a_private_one(both: Scene
             await both.two.unlink("d/f")
             await answer(both.two.fs.names.rmdir(both.two.fs.root, b"d", USER))
     assert await set_aside(both) == {"d/f": MINE, "d/new": OLD}
-    private = (await both.two.find(both.one.aside_files.listed.named[0].place.split("/")[2])).fields
-    assert (stat.S_IMODE(private.mode), private.uid) == (0o700, USER.uid)
+    places = {path: (await both.two.find(place.split("/")[2])).fields for path, place in both.one.aside_files.listed.named}
+    found = {path: (stat.S_IMODE(one.mode), one.uid) for path, one in places.items()}
+    assert found == {"d/f": (0o700, os.geteuid()), "d/new": (0o700, USER.uid)}, "an owner may have had no way to the file"
+
+
+async def may_read(mount: Mount, path: str, uid: int, gid: int) -> bool:
+    cred, names = pb.Cred(uid=uid, gid=gid, enforce=True), path.split("/")
+    try:
+        for end in range(1, len(names) + 1):
+            ino, mask = await mount.ino("/".join(names[:end])), os.R_OK if end == len(names) else os.X_OK
+            await mount.meta.read(pb.Request(access=pb.Access(ino=ino, mask=mask, cred=cred)))
+    except FsError as error:
+        if error.errno != errno.EACCES:
+            raise
+        return False
+    return True
+
+
+@pytest.mark.parametrize("barrier", ["ACL", "default ACL", "setgid", "chmod", "chown", "move"])
+async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barrier: str) -> None:
+    one, two, path, stranger = both.one, both.two, "d/f", (2000, 2000)
+
+    async def set_acl(path: str, name: bytes, uid: int) -> None:
+        entries = [(acl.USER_OBJ, 7), (acl.USER, 7, uid), (acl.GROUP_OBJ, 0), (acl.MASK, 7), (acl.OTHER, 0)]
+        value = acl.encode(tuple(acl.AclEntry(*entry) for entry in entries))
+        await one.meta.change(pb.Request(setxattr={"ino": await one.ino(path), "name": name, "value": value}))
+
+    async def chown(mount: Mount, path: str, uid: int, gid: int) -> None:
+        change = {"ino": await mount.ino(path), "valid": FATTR_UID | FATTR_GID, "uid": uid, "gid": gid}
+        await mount.meta.change(pb.Request(setattr=change))
+
+    await chmod(one, "d/f", 0o644 if barrier == "chmod" else 0o640)
+    if barrier == "ACL":
+        await set_acl("d/f", acl.ACCESS, 3000)
+        stranger = (2000, USER.gid)
+    elif barrier == "default ACL":
+        await set_acl("d", acl.DEFAULT, 2000)
+    elif barrier == "setgid":
+        await chown(one, "d", USER.uid, 2000)
+        await chmod(one, "d", 0o2755)
+    elif barrier in ("chown", "move"):
+        stranger = (USER.uid, 2000)
+    await one.sync()
+    async with both.away():
+        await one.write("d/f", b"mine", 0)
+        async with meanwhile(both):
+            await two.write("d/f", THEIRS)
+            if barrier == "chmod":
+                await chmod(two, "d/f", 0o600)
+            elif barrier == "chown":
+                await chown(two, "d/f", 3000, 3000)
+            elif barrier == "move":
+                await two.mkdir("closed")
+                await chmod(two, "closed", 0o700)
+                await chown(two, "closed", 3000, 3000)
+                await two.rename("d/f", path := "closed/f")
+    assert await set_aside(both) == {"d/f": b"mine" + THEIRS[4:]}
+    assert not await may_read(two, path, *stranger)
+    assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
 
 
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -200,20 +287,40 @@ async def test_the_unlink_after_a_refused_exchange_does_not_remove_the_new_file(
     assert await set_aside(both) == {"d/f": MINE}
 
 
-@pytest.mark.parametrize("how", ["small copy", "large write"])
-async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene, how: str) -> None:
-    """A copy has no data of its own that could be set aside, so its close must not succeed before the service has it."""
-    fs, source = both.one.fs, await both.one.ino("d/f")
+async def copy(mount: Mount, path: str, target: str) -> None:
+    """As `cp` does."""
+    fs, source = mount.fs, await mount.ino(path)
+    reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
+    attr, opened = await answer(fs.io.create(*await mount.place(target), 0o644, 0, os.O_WRONLY, USER))
+    await fs.io.copy_range(source, reading.fh, 0, attr.ino, opened.fh, 0, 1 << 30, USER)
+    await close(fs, attr.ino, opened.fh)
+    await close(fs, source, reading.fh)
+
+
+@pytest.mark.parametrize("theirs", ["rewrite", "truncate", "remove"])
+async def test_a_late_copy_keeps_its_contents_whatever_happens_to_its_source(both: Scene, theirs: str) -> None:
     async with both.away():
-        reading = await answer(fs.io.open(source, os.O_RDONLY, USER))
-        if how == "small copy":
-            attr, opened = await answer(fs.io.create(*await both.one.place("d/copy"), 0o644, 0, os.O_WRONLY, USER))
-            ino = attr.ino
-            await fs.io.copy_range(source, reading.fh, 0, ino, opened.fh, 0, len(OLD), USER)
-        else:
-            ino, opened = source, await answer(fs.io.open(source, os.O_WRONLY, USER))
-            await write(fs, ino, opened.fh, 0, MINE * 200)
-            await both.one.data.store()
+        await copy(both.one, "d/f", "e/copy")
+        async with meanwhile(both):
+            await (both.two.unlink("d/f") if theirs == "remove" else both.two.write("d/f", THEIRS * (theirs == "rewrite")))
+    await both.one.sync()
+    assert await both.two.read("e/copy") == OLD
+
+
+async def test_a_large_copy_shares_its_data_and_returns_when_the_service_has_it(both: Scene) -> None:
+    await both.one.write("d/large", OLD * 200)
+    await copy(both.one, "d/large", "e/copy")
+    state, root = both.harness.server.store, both.one.fs.root
+    source, target = (reads.read_slices(state, reads.resolve(state, root, path).ino, 0, 1) for path in (b"d/large", b"e/copy"))
+    assert source.chunks == target.chunks != {}
+
+
+async def test_a_close_that_waits_for_its_commit_reports_the_refusal(both: Scene) -> None:
+    fs, ino = both.one.fs, await both.one.ino("d/f")
+    async with both.away():
+        opened = await answer(fs.io.open(ino, os.O_WRONLY, USER))
+        await write(fs, ino, opened.fh, 0, MINE * 200)
+        await both.one.data.store()
         closing = asyncio.ensure_future(close(fs, ino, opened.fh))
         async with meanwhile(both):
             await both.two.write("d/f", THEIRS)
@@ -270,6 +377,19 @@ async def test_a_mount_that_was_away_during_a_move_commits_nothing_from_the_old_
                 assert both.harness.server.leader_state.sessions.dormant
                 await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
     assert await set_aside(both) == {"d/f": MINE, "e/other": OTHER}
+
+
+async def test_a_mount_that_wakes_at_the_end_of_a_move_commits_nothing_from_the_old_store(both: Scene, tmp_path: Path) -> None:
+    async def change(**changes: object) -> Any:
+        changed = await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json=json.dumps(changes)))
+        return json.loads(changed.settings_json)
+
+    async with both.away(), both.harness.admin_stub() as stub:
+        await both.one.write("d/new", MINE)
+        async with meanwhile(both):
+            moving = await change(store=f"file://{tmp_path}/new", far_store=f"file://{tmp_path}/old")
+            await change(slices_min=moving["store_since"])
+    assert await set_aside(both) == {"d/new": MINE, "e/other": OTHER}
 
 
 def test_a_mount_that_missed_a_move_still_reads_its_objects_in_the_old_store(tmp_path: Path) -> None:

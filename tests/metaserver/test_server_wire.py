@@ -143,7 +143,7 @@ SERVICE_OPS = st.one_of(
     st.builds(ops.DropClone, U64, U64),
     st.builds(ops.Recharge, U64),
     st.just(ops.SkipNumbers(1 << 40, is_fork=True)),
-    st.just(ops.RaiseFormat(7)),
+    st.just(ops.RaiseFormat(8)),
     st.just(ops.LeaveVolume(1, 5, 2, 1 << 60, 3, (b"I1", b"I2"), "why")),
     st.just(ops.ReceiveVolume(1, 2, "vol", 2, 3, 1 << 60, 4, (b"I1",), (b"",), (b"I2",), "one", "other")),
     st.just(ops.RaiseNumbers((1, 2, 1 << 50), 7)),
@@ -218,10 +218,10 @@ def test_a_log_entry_replays_as_it_was_proposed(samples, now_ns):
 @given(st.binary(max_size=200))
 def test_any_bytes_are_a_frame_or_a_frame_error(raw):
     try:
-        requests = wire.decode_requests(wire.decode_frame(raw))
+        requests = list(map(wire.decode_request, wire.decode_frame(raw).requests))
     except wire.FrameError:
         return
-    for request, _ in requests:
+    for request in requests:
         kind = request.WhichOneof("op")
         if kind in wire.CHANGES:
             wire.CHANGES[kind].decode(getattr(request, kind))

@@ -1,7 +1,6 @@
 """Backups of volumes' metadata, stored beside the objects that they refer to.
 
-    _backups/<prefix>/<time>_<id>/r<number>     the records of a backup that has a snapshot, in parts
-    _backups/<prefix>/<time>_<id>/<number>      or else a dump, in parts
+    _backups/<prefix>/<time>_<id>/<number>      the records of a backup that has a snapshot, or else a dump, in parts
     _backups/<prefix>/<time>_<id>/complete      written last: a description of the backup, as JSON
     _backups/<prefix>/<time>_<id>/unfinished    until then, for a full backup: the same, as of its last part
 
@@ -36,7 +35,7 @@ from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header, Records
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection, Iterable
 
     from keelfs.objects.object_store import ObjectStore
 
@@ -57,10 +56,9 @@ _DAY_S: Final = 86400
 _COMPLETE: Final = "complete"
 _UNFINISHED: Final = "unfinished"
 _DESCRIPTIONS: Final = (_COMPLETE, _UNFINISHED)
-_NEWER_FIELDS: Final = ("keeps_data", "base", "chain", "interruptions", "position")
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 _NAME: Final = "[0-9]{8}T[0-9]{6}Z_[0-9a-f]{8}"
-_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|r?[0-9]+)")
+_KEY: Final = re.compile(rf"{FOLDER}/([^/]+)/({_NAME})/({_COMPLETE}|{_UNFINISHED}|[0-9]+)")
 
 
 class Link(NamedTuple):
@@ -91,6 +89,7 @@ class Backup:
     chain: tuple[Link, ...] = ()  # empty for a dump
     interruptions: int = 0  # so many links at the start of the chain have no END frame
     position: str = ""  # of an unfinished backup: where it resumes, in hexadecimal
+    adopted: tuple[str, ...] = ()  # the prefixes of the lost volumes whose objects its volume has adopted
 
     @property
     def start(self) -> str:
@@ -115,15 +114,16 @@ def save(
         header = Header.FromString(next(frames).message)
         previous = previous if header.base else None
         if previous is not None and header.position.hex() != previous.position:
-            advice = f"upgrade it, or delete {previous.start}{_UNFINISHED} from the store"
+            advice = f"delete {previous.start}{_UNFINISHED} from the store"
             raise ClientError(f"the server cannot resume backup {previous.name}; {advice}")
         earlier = previous.chain if previous is not None else ()
         made = Backup(link.name, prefix, header.volume, header.index, now_s, 0, 0, 0, 0, 0, number, bool(snapshot))
+        made = replace(made, adopted=tuple([one.prefix for one in header.origins if one.number and not one.borrowed]))
         for kind, message in frames:
             if spool.taken < PART_BYTES and kind != dump_frames.END:
                 continue
             part = b"".join(spool.take())
-            store.put(f"{made.start}{'r' if snapshot else ''}{len(link.checksums)}", [part])
+            store.put(f"{made.start}{len(link.checksums)}", [part])
             link = Link(link.name, link.size + len(part), (*link.checksums, zlib.crc32(part)))
             if snapshot and kind == dump_frames.BATCH and (position := Records.FromString(message).position.hex()):
                 # `unfinished` keeps the first attempt's name, because the position refers to its snapshot.
@@ -157,9 +157,7 @@ def _complete(store: ObjectStore, made: Backup, previous: Backup | None) -> Back
 
 
 def _describe(store: ObjectStore, backup: Backup) -> None:
-    # Release 0.2.0 ignores a backup with a field that it does not know.
-    fields = {name: value for name, value in asdict(backup).items() if value or name not in _NEWER_FIELDS}
-    store.put(f"{backup.start}{_UNFINISHED if backup.position else _COMPLETE}", [json.dumps(fields).encode()])
+    store.put(f"{backup.start}{_UNFINISHED if backup.position else _COMPLETE}", [json.dumps(asdict(backup)).encode()])
 
 
 def may_extend(backup: Backup) -> bool:
@@ -200,6 +198,18 @@ def find(store: ObjectStore, prefix: str = "") -> list[Backup]:
     return [one for one in _described(store, prefix, _COMPLETE) if not one.position]
 
 
+def of_other_adopters(store: ObjectStore, prefix: str, adopted: Collection[str]) -> list[Backup]:
+    """The backups of the volumes that had adopted some of the same objects as the volume with this prefix, and were lost too.
+    They need those objects. Raises ObjectStoreError."""
+    others = [one for one in find(store) if one.prefix != prefix and one.prefix not in adopted] if adopted else []
+    return [one for one in others if not set(one.adopted).isdisjoint(adopted)]
+
+
+def need_adopted(store: ObjectStore, prefix: str, adopted: Collection[str]) -> bool:
+    """Whether backups of other volumes need objects that the volume with this prefix has adopted. Raises ObjectStoreError."""
+    return any(names(store, one) for one in adopted) or bool(of_other_adopters(store, prefix, adopted))
+
+
 def _described(store: ObjectStore, prefix: str, description: str) -> list[Backup]:
     found = []
     for info in list(store.list(f"{FOLDER}/{prefix}/" if prefix else f"{FOLDER}/")):
@@ -237,19 +247,19 @@ def _decoded(raw: bytes) -> Backup | None:
             all(type(count) is int and 0 <= count < 1 << 64 for count in (*counts, *[link.size for link in chain]))
             and all(re.fullmatch(_NAME, link.name) for link in chain)
             and bytes.fromhex(one.position).hex() == one.position
-            and type(one.volume) is str
+            and all(type(text) is str for text in (one.volume, *one.adopted))
             and 0 <= one.created_s < _TIME_MAX_S
             and one.parts <= _PARTS_MAX
         )
     except (ValueError, TypeError, RecursionError):
         return None
-    return replace(one, chain=chain) if is_sane else None
+    return replace(one, chain=chain, adopted=tuple(one.adopted)) if is_sane else None
 
 
 def part_keys(prefix: str, of: Backup | Link) -> list[str]:
-    """The keys of a dump's or a link's parts. Those of links differ, or release 0.2.0 would remove them as abandoned."""
-    letter, count = ("r", len(of.checksums)) if isinstance(of, Link) else ("", of.parts)
-    return [f"{FOLDER}/{prefix}/{of.name}/{letter}{number}" for number in range(count)]
+    """The keys of a dump's or a link's parts."""
+    count = len(of.checksums) if isinstance(of, Link) else of.parts
+    return [f"{FOLDER}/{prefix}/{of.name}/{number}" for number in range(count)]
 
 
 def expired(backups: list[Backup], keep: int) -> list[Backup]:

@@ -18,7 +18,7 @@ from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
 from keelfs.client.warmup import requests
 from keelfs.client.warmup.requests import PIECE_BYTES, Action, Answer
-from keelfs.config.target import keelfs_mounts, leads_into, located
+from keelfs.config.target import keelfs_mounts, located, model_folders
 
 _FAILURES_MAX: Final = 100
 #: A thread takes neighbouring small files together, so that the threads wait for different packs.
@@ -27,7 +27,6 @@ _FINISHED_BYTES_MIN: Final = 4 << 20
 _NOT_OURS: Final = "it is not on a KeelFS mount; name a path at or below a mountpoint"
 #: Errors that all files would get.
 _REFUSALS: Final = {
-    **dict.fromkeys((errno.ENODATA, errno.EOPNOTSUPP), ("the mount's release has no warm-up; upgrade it", ExitCode.FAILURE)),
     errno.EPERM: ("only root and the user who has mounted the volume may pin and evict", ExitCode.DENIED),
     requests.NO_CACHE: ("the mount has no disk cache; mount with a --cache-size above 0", ExitCode.USAGE),
     requests.NO_GROUP: ("the mount is in no cache group; mount with --cache-group, or leave out --group", ExitCode.USAGE),
@@ -107,7 +106,7 @@ class Report:
 
 def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
     """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
-    below its own directory. One that is found is followed if it leads to a file below the path. See also `leads_into`."""
+    below its own directory. One that is found is followed if it leads to a file below the path. See also `model_folders`."""
     mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
     seen: set[tuple[int, int]] = set()
     for top in paths:
@@ -151,9 +150,13 @@ def _named(top: str, mountpoints: tuple[str, ...]) -> tuple[Path, os.stat_result
         raise OSError(errno.EXDEV, _NOT_OURS)
     if real != path:
         link = next((one for one in (*reversed(path.parents), path) if one.is_symlink()), path)
-        if not leads_into(link, real, link.parent):
+        if not _leads_into(link, real, link.parent):
             raise OSError(errno.EXDEV, f"the symbolic link {link} leads out of its directory; if you trust it, name its target")
     return real, found
+
+
+def _leads_into(link: Path, target: Path, top: Path) -> bool:
+    return target.is_relative_to(top) or len({folder.lstat().st_uid for folder in model_folders(link, target)}) == 1
 
 
 def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
@@ -175,7 +178,7 @@ def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str,
                     found.append((os.path.join(path, entry.name), entry.stat(follow_symlinks=False)))
                     continue
                 target, facts = _followed(entry.name, fd)
-                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and leads_into(real / entry.name, target, top):
+                if stat.S_ISREG(facts.st_mode) and facts.st_dev == identity[0] and _leads_into(real / entry.name, target, top):
                     found.append((os.path.join(path, entry.name), facts))
     return found
 

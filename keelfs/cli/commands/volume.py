@@ -28,6 +28,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
+from keelfs.cli.commands.junction import warn_if_attached
 from keelfs.cli.commands.shared_options import (
     AdminOption,
     DataAccessOption,
@@ -41,7 +42,7 @@ from keelfs.config.target import server_admin_addresses, volume_of
 from keelfs.core.model import implied_inodes
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.objects.compression import Compression
-from keelfs.objects.volume_settings import VolumeSettings, source_url, stored_source
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 #: Headings in `--help`.
@@ -91,7 +92,7 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
     if "sources" in flat:
-        flat["sources"] = " ".join(map(source_url, flat["sources"]))
+        flat["sources"] = " ".join(flat["sources"])
     flat["capacity_inodes"] = flat.get("capacity_inodes") or implied_inodes(flat.get("capacity_bytes", 0))
     for limit in ("capacity_bytes", "capacity_inodes"):
         flat[limit] = flat.get(limit) or "no limit"
@@ -274,7 +275,7 @@ def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> 
             if urls.pop(place(url), None) is None:
                 why = f"{url} is not a source of volume {volume.name}; `keelfs volume show` lists them"
                 raise ClientError(why, exit_code=ExitCode.USAGE)
-        return list(map(stored_source, (urls | {place(url): url for url in added}).values()))
+        return list((urls | {place(url): url for url in added}).values())
 
 
 def release_volume(url: UrlArgument, admin_at: AdminOption = "") -> None:
@@ -362,6 +363,7 @@ def destroy_volume(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     with asked(url, admin_at) as client:
         volume = client.volume(name)
+        warn_if_attached(client, name)
         if not yes:
             client.destroy_volume(name, force=force, check_only=True)
             inodes, size = volume.inodes_used + volume.trash_inodes, volume.bytes_used + volume.trash_bytes
@@ -382,7 +384,7 @@ def destroy_volume(
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
         with store_errors(), closing(open_store(settings.store_url)) as store:
-            if stored(store, volume)[0]:
+            if any(stored(store, volume)[:2]):
                 say(
                     f"the lost volume's backups and data stay in {settings.store_url}; to remove them, restore one with "
                     "--adopt, run `keelfs volume backup delete URL --adopted`, and destroy that volume"

@@ -25,12 +25,12 @@ from __future__ import annotations
 import errno
 import json
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys
+from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster import chosen, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
@@ -150,7 +150,7 @@ def settings_for_mount(txn: ReadTxn, volume: Volume) -> str:
     return _changed(volume.settings_json, near_store=at.store.url)
 
 
-def _changed(settings_json: str, **changes: str) -> str:
+def _changed(settings_json: str, **changes: object) -> str:
     return json.dumps(json.loads(settings_json or "{}") | changes, sort_keys=True, separators=(",", ":"))
 
 
@@ -172,11 +172,13 @@ def mine(at: Mirror, record: MirrorRecord) -> MirrorRecord:
 
 
 def follow(
-    txn: WriteTxn, ops: Sequence[MirrorRecord], apply: Callable[[WriteTxn, Entry, succession.Handover | None], list[Result]]
-) -> Iterator[Result]:
+    txn: WriteTxn,
+    ops: Sequence[MirrorRecord],
+    apply: Callable[[WriteTxn, Entry, succession.Handover | None], Iterable[Result | None]],
+) -> Iterator[Result | None]:
     """Apply the source's next records; take all results, one for each. count 1: applied, and `mirrored` has its results; 0: it
     was applied before. Errors: EINVAL if the record is not the next one or this is not a mirror; EIO if the mirror is halted;
-    EROFS at the fence.
+    EROFS at the fence. None is a place to pause, as in machine.steps.
 
     `apply` is told which cluster has replaced the source. That and the mirror's key are read once and written once for all
     records: each record is often a single change, and must cost no more than at the source."""
@@ -202,7 +204,12 @@ def follow(
             if at.volumes and op.counters:
                 set_counters(buffer, op.counters)
             buffer.writes.clear()
-            mirrored = apply(buffer, entry, fence)
+            mirrored: list[Result] = []
+            for result in apply(buffer, entry, fence):
+                if result is None:
+                    yield None
+                else:
+                    mirrored.append(result)
             index, digest, now_ns = entry.index, fold(digest, entry.index, buffer.writes), entry.now_ns
             if digest != op.digest:
                 halted = f"the changes of source index {index} differ from those at the source"
@@ -321,5 +328,6 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
         part = chosen.of_volume(op.only, volume.name)
         if before != op.store and part is not Part.NONE and not volume.away:
             is_whole = op.whole and part is Part.ALL
-            settings = _changed(volume.settings_json, store=op.store, **({} if is_whole else {"far_store": before}))
+            moving = {} if is_whole else {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
+            settings = _changed(volume.settings_json, store=op.store, **moving)
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

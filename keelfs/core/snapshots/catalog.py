@@ -7,6 +7,7 @@ volume uses its slots in turn, so that a mount has long forgotten a deleted snap
 
 from __future__ import annotations
 
+import hashlib
 import json
 import struct
 from collections.abc import Iterator
@@ -32,11 +33,12 @@ _SPACE: Final = struct.Struct(">BQQ")
 
 
 class Scope(IntEnum):
-    """What a snapshot is for, and so what it leaves out."""
+    """What a snapshot is for, and so what it leaves out. Sessions can read only those of the scope USER: the others are taken
+    without anybody asking, and would show what was closed or removed since."""
 
     USER = 0
     BACKUP = 1
-    TASK = 2  # exists while the service reads it; `.snapshots` does not show it
+    TASK = 2  # exists while the service reads it
 
 
 #: A snapshot leaves out the inodes that have this among their `marks`, and everything below them.
@@ -47,7 +49,7 @@ class Snapshot(NamedTuple):
     """`path`: of the directory from the volume's root, with a leading "/", when the snapshot was created; empty if unknown.
     `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or empty. `holds`:
     names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`: the
-    directories above it then, as deep as grants reach."""
+    directories above it then, as deep as grants reach. `creator`: see `creator_of`."""
 
     number: int
     volume: int
@@ -62,6 +64,7 @@ class Snapshot(NamedTuple):
     payers: tuple[int, ...] = ()
     was_mounted: bool = False  # a session has had its root in it
     above: tuple[int, ...] = ()
+    creator: int = 0
 
     @property
     def version(self) -> int:
@@ -75,7 +78,7 @@ class Snapshot(NamedTuple):
 
 class Head(NamedTuple):
     """Sums up the snapshots of one directory. `newest`: a number for each scope, or 0. `version`: of the last change.
-    `tasks`: how many of `total` have the scope TASK.
+    `hidden`: how many of `total` have another scope than USER.
 
     The head of ANYWHERE sums up the volume, with all scopes in `newest[0]`. It outlasts the snapshots, to keep `last_slot`.
     Its `untracked` is the version of the last change that an incremental backup would miss."""
@@ -84,19 +87,26 @@ class Head(NamedTuple):
     total: int = 0
     last_slot: int = 0
     version: int = 0
-    tasks: int = 0
+    hidden: int = 0
     untracked: int = 0
 
     @property
     def shown(self) -> int:
         """How many snapshots users see. Only these count against limits."""
-        return self.total - self.tasks
+        return self.total - self.hidden
 
 
 def marks(inode: Inode) -> int:
     """The flags that count for LEFT_OUT. A file keeps an inherited NODUMP when it is moved out of its directory, perhaps as the
     final model. So on a file the flag counts only in the trash."""
     return inode.flags if inode.is_dir or inode.flags & TRASHED else inode.flags & ~NODUMP
+
+
+def creator_of(identity: str) -> int:
+    """The number that stands for an identity and its tokens in place of a directory, so that a head counts their snapshots.
+    No live inode has it. 0 if there is no identity."""
+    name = identity.partition("/")[0].encode()
+    return 1 << 63 | int.from_bytes(hashlib.blake2b(name, digest_size=7).digest()) if name else 0
 
 
 def slot_of(number: int) -> int:
@@ -120,7 +130,7 @@ def encode(one: Snapshot) -> bytes:
 def decode(value: bytes) -> Snapshot:
     try:
         one = Snapshot(**json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
-        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, *one.payers, *one.above)
+        numbers = (one.number, one.volume, one.directory, one.created_ns, one.steady_ns, one.creator, *one.payers, *one.above)
         texts: tuple[object, ...] = (one.name, one.path, one.period, *one.holds)
         if any(type(number) is not int for number in numbers) or any(type(text) is not str for text in texts):
             raise TypeError("a field has the wrong type")
@@ -230,14 +240,14 @@ def store(txn: WriteTxn, one: Snapshot) -> None:
 
 
 def add(txn: WriteTxn, one: Snapshot) -> None:
-    is_task = one.scope is Scope.TASK
+    is_hidden = one.scope is not Scope.USER
     store(txn, one)
     txn.put(keys.snapshot_name(one.volume, one.directory, one.name), codec.encode_counter(one.number))
     for directory, scope in indexes(one):
         txn.put(keys.snapshot_age(one.volume, directory, scope, one.number), codec.MARK)
         before = head(txn, one.volume, directory)
-        last_slot = before.last_slot if is_task else one.slot  # no mount learns a task's slot, so it can be used again at once
-        after = Head(before.newest, before.total + 1, last_slot, one.version, before.tasks + is_task, before.untracked)
+        last_slot = before.last_slot if is_hidden else one.slot  # no mount reads a hidden one, so its slot is reused at once
+        after = Head(before.newest, before.total + 1, last_slot, one.version, before.hidden + is_hidden, before.untracked)
         _store_head(txn, one.volume, directory, scope, after)
 
 
@@ -248,7 +258,7 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
     for directory, scope in indexes(one):
         txn.delete(keys.snapshot_age(one.volume, directory, scope, one.number))
         before = head(txn, one.volume, directory)
-        after = before._replace(total=before.total - 1, version=version, tasks=before.tasks - (one.scope is Scope.TASK))
+        after = before._replace(total=before.total - 1, version=version, hidden=before.hidden - (one.scope is not Scope.USER))
         _store_head(txn, one.volume, directory, scope, after)
 
 
@@ -259,8 +269,10 @@ def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
 
 
 def indexes(one: Snapshot) -> tuple[tuple[int, int], ...]:
-    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, and the whole volume's."""
-    return (one.directory, one.scope), (ANYWHERE, 0)
+    """The (directory, scope) pairs that list a snapshot by age and count it in a head: its own, the whole volume's, and its
+    creator's."""
+    usual = (one.directory, one.scope), (ANYWHERE, 0)
+    return (*usual, (one.creator, 0)) if one.creator else usual
 
 
 def _store_head(txn: WriteTxn, volume: int, directory: int, scope: int, changed: Head) -> None:
