@@ -126,8 +126,8 @@ async def test_the_fsync_of_a_directory_covers_the_volumes_below_it_and_no_other
     await tree.ino(junctions, "up/j/to")
     tree.inner.store.open.clear()
     await tree.inner.one.write("to/f", DATA)
-    async with asyncio.timeout(5):  # less than the wait for a spill
-        await answer(junctions.fsyncdir(await tree.ino(junctions, "d"), 0))
+    await answer(junctions.fsyncdir(await tree.ino(junctions, "d"), 0))
+    assert not tree.has_copy()
     syncing = asyncio.ensure_future(answer(junctions.fsyncdir(await tree.ino(junctions, "up"), 0)))
     asyncio.get_running_loop().call_soon(tree.inner.store.open.set)
     await syncing

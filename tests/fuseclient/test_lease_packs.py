@@ -216,7 +216,8 @@ async def test_a_removal_shows_at_once_in_a_trash_that_was_listed_before(tmp_pat
         opened = await answer(fs.listings.opendir(ino, USER))
         items = [one for one in await answer(fs.listings.readdir(ino, opened.fh, 0, plus=True)) if one.name.strip(b".")]
         fs.listings.releasedir(ino, opened.fh)
-        return sum([await in_trash(one.ino) if one.attr.inode_flags & TRASH else 1 for one in items])
+        found = [await answer(fs.attributes.getattr(one.ino, None)) for one in items]
+        return sum([await in_trash(one.ino) if one.inode_flags & TRASH else 1 for one in found])
 
     async with scene(tmp_path, trash_days=1) as made:
         fs = made.one.fs
