@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
@@ -212,17 +213,25 @@ async def test_compaction_sees_the_pack_and_not_the_local_copy(both: Scene) -> N
 
 
 async def test_a_removal_shows_at_once_in_a_trash_that_was_listed_before(tmp_path: Path) -> None:
-    async def in_trash(ino: int) -> int:
+    async def listed(ino: int) -> list[int]:
         opened = await answer(fs.listings.opendir(ino, USER))
-        items = [one for one in await answer(fs.listings.readdir(ino, opened.fh, 0, plus=True)) if one.name.strip(b".")]
+        items = []
+        while more := await answer(fs.listings.readdir(ino, opened.fh, items[-1].cookie if items else 0, plus=False)):
+            items += more
         fs.listings.releasedir(ino, opened.fh)
-        found = [await answer(fs.attributes.getattr(one.ino, None)) for one in items]
-        return sum([await in_trash(one.ino) if one.inode_flags & TRASH else 1 for one in found])
+        return [one.ino for one in items if one.name.strip(b".")]
 
     async with scene(tmp_path, trash_days=1) as made:
-        fs = made.one.fs
+        fs, now_ns = made.one.fs, time.time_ns()
+        made.harness.server.resources.time.clock_ns = lambda: now_ns  # the hour must not end
         await made.one.mkdir("d")
-        for count in (1, 2):
-            await made.one.write("d/f", DATA)  # its pack holds the removal back
-            await made.one.unlink("d/f")
-            assert await in_trash(await made.one.ino(".trash")) == count
+        await made.one.write("d/f", DATA)
+        await made.one.unlink("d/f")
+        await made.one.sync()
+        place = await made.one.ino(".trash")
+        while (await answer(fs.attributes.getattr(below := (await listed(place))[0], None))).inode_flags & TRASH:
+            place = below
+        assert len(await listed(place)) == 1
+        await made.one.write("d/f", DATA)  # its pack holds the removal back
+        await made.one.unlink("d/f")
+        assert len(await listed(place)) == 2
