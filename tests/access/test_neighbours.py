@@ -141,8 +141,9 @@ async def test_a_journal_survives_a_restart(tmp_path: Path) -> None:
         scene = await Scene().build(site)
         async with scene.eve(**LEASES) as first:
             await lease(first)
+            seen = site.server.store.index_applied
     async with secured(tmp_path) as scene.site, scene.eve(**LEASES, **first.proof) as back:
-        ino_of(await journal(back, pb.Fallocate(ino=scene.own.file, length=10 * WINDOW_BYTES)))
+        ino_of(await journal(back, pb.Fallocate(ino=scene.own.file, length=10 * WINDOW_BYTES), seen=seen))
 
 
 async def test_leases_end_before_a_volume_without_limits_is_full(street: Street) -> None:
