@@ -49,7 +49,7 @@ docs: setup-dev  ## the documentation site, in site/; a broken link fails it
 
 examples: setup-dev $(PAGES) ## run the documents' examples, and rewrite the output that has changed; PAGES=README.md selects pages; needs root
 	KEELFS_TEST_REFRESH=1 $(if $(wildcard $(LIBRARIES)/.ready),KEELFS_TEST_ECOSYSTEM=$(abspath $(LIBRARIES))/bin/python) \
-	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) False,examples)"
+	$(BIN)/python -m pytest -m "$(if $(PAGES),$(foreach page,$(PAGES),examples(page='$(page)') or) examples(page=''),examples)"
 
 check: setup-dev ## before each commit: lint and the fast tests, in two minutes; needs no root
 	$(MAKE) -j2 -O lint test-fast
