@@ -244,7 +244,7 @@ def test_a_backup_keeps_its_snapshot_and_its_parts_for_as_long_as_it_writes(stor
     cluster.snapshots[slow] = 1.5 * HOUR
     for part in ("r0", "r1"):
         store.put(f"_backups/v/{slow}/{part}", [b"part"])
-    first, last = sorted(tmp_path.rglob(f"{slow}/*"))
+    first, last = sorted(tmp_path.rglob(f"{slow}/r*"))
     os.utime(first, (0, 0))
     assert not cluster.round_at(30)
     assert slow in cluster.snapshots
