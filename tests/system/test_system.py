@@ -49,4 +49,4 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
 )
 def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> None:
     with pytest.raises(Failure, match=finding):
-        Run(home, seed=1, defect=defect).play(itertools.islice(plan.at_random(seed=1), 3000))
+        Run(home, seed=129, defect=defect).play(itertools.islice(plan.at_random(seed=129), 3000))

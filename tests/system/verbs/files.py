@@ -15,6 +15,7 @@ from tests.system.model import AREAS, OpenFile, Place, area_of
 from tests.system.plan import Kind, verb
 from tests.system.step import NAMES, ROOT, SIZES, USER, Skip, Step
 from tests.system.tree import SET_TIMES_END_NS, difference
+from tests.system.world import MOUNTS
 
 _MODES: Final = (0o777, 0o777, 0o755, 0o666, 0o644, 0o600, 0o070)
 _XATTRS: Final = ("user.one", "user.two", "trusted.three")
@@ -268,6 +269,17 @@ def write_open_file(step: Step) -> None:
     step.tell(f"{len(data)} bytes at {offset}")
     file.is_dirty = True
     assert os.pwrite(file.real, data, offset) == os.pwrite(file.modelled, data, offset)
+
+
+@verb(Kind.ALONE, weight=12)
+def write_while_read_elsewhere(step: Step) -> None:
+    """The other mount has just cached the file, and must show the change through its open descriptor."""
+    place, [other] = step.file(), set(MOUNTS) - {step.mount}
+    with opened(step.world.home / other / place, os.O_RDONLY) as real, opened(step.model.top / place, os.O_RDONLY) as modelled:
+        reader = OpenFile(place, other, real, modelled)
+        compare_open_file(reader)
+        step.call(write, place, step.data(), _offset(step, place), step.pick([0, os.O_APPEND, os.O_TRUNC]), user=ROOT)
+        compare_open_file(reader)
 
 
 def compare_open_file(file: OpenFile) -> None:
