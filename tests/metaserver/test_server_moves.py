@@ -55,6 +55,7 @@ class Source:
     async def resume(self, peer: Peer, *held: int) -> Peer:
         again = await self.site.peer(session=peer.attached.session, secret=peer.attached.secret, open_inodes=held)
         again.seq = peer.seq
+        await again.send(meta_pb2.ClientFrame())  # now the leader trusts its open files
         return again
 
 
