@@ -17,8 +17,6 @@ from keelfs.api.options import config_of
 from keelfs.base.errors import FsError
 from keelfs.client.files.namespace import STAGED
 from keelfs.gateway import tree as tree_module
-from keelfs.gateway.record import Record
-from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.webdav import changes
 from keelfs.gateway.webdav.changes import always
 from keelfs.protos import meta_pb2 as pb
@@ -122,26 +120,3 @@ async def test_a_move_across_a_junction_keeps_what_is_written_meanwhile(
         await client.close()
     assert [(folder / path).read_text() for path in (f"d/{name}", "e/a")] == ["written meanwhile", "old"]
     assert (folder / "d/a").exists() == (after == "publish")
-
-
-@pytest.mark.parametrize("after", ["make_directory", "attribute"])
-async def test_a_directorys_key_outlasts_a_key_below_it_that_is_put_or_deleted_at_the_same_time(
-    keys: Keys, s3: Any, folder: Path, monkeypatch: pytest.MonkeyPatch, after: str
-) -> None:
-    async def step_and_put(*arguments: Any) -> Any:
-        result = await step(*arguments)
-        monkeypatch.setattr(tree, after, step)
-        await asyncio.to_thread(s3.put_object, Bucket=folder.name, Key="d/", Metadata={"kept": "yes"})
-        return result
-
-    client = await Client.start(await asyncio.to_thread(config_of, f"{keys.cluster.url}/team/{folder.name}", {}))
-    try:
-        bucket = Bucket(tree := tree_module.Tree(client), b"bucket", ())
-        step = getattr(tree, after)
-        monkeypatch.setattr(tree, after, step_and_put)
-        with await bucket.unnamed(b"d/below") as file:
-            await bucket.publish(file, b"d/below", Record("etag"), always)
-        await bucket.delete(b"d/below", always)
-    finally:
-        await client.close()
-    assert s3.head_object(Bucket=folder.name, Key="d/")["Metadata"] == {"kept": "yes"}

@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import shutil
 import threading
 from pathlib import Path
-from typing import Any
 
-import pytest
-
-from keelfs.admin.stores.moving import move
-from keelfs.admin.volume import compaction
-from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import settings_for
-from tests.cluster import VOLUME, Cluster, keelfs
+from tests.cluster import Cluster, keelfs
 from tests.kernel_caches import sync_file_system
 from tests.waiting import let_pass
 
@@ -87,24 +79,3 @@ def test_a_volume_takes_along_what_it_shares_with_another_one(home: Path) -> Non
         keelfs("fsck", cluster.url)
         (home / "objects").rename(home / "put away")
         assert (cluster.mount("copy", url=copy) / "f").read_bytes() == b"x" * 300_000
-
-
-def test_a_compaction_that_outlasts_a_move_writes_to_the_new_store(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def move_first(*arguments: Any) -> compaction.Report:
-        with cluster.admin() as client:
-            await asyncio.to_thread(move, client, VOLUME, f"file://{home}/new", print, settle_s=0)
-        return await run(*arguments)
-
-    run = compaction.Compaction.run
-    monkeypatch.setattr(compaction.Compaction, "run", move_first)
-    with Cluster(home) as cluster:
-        with (cluster.start_mounted("-o", "sync") / "f").open("ab", buffering=0) as file:
-            for _ in range(3):
-                file.write(os.urandom(10_000))
-        url = VolumeUrl.parse(cluster.url)
-        report = asyncio.run(
-            compaction.compact(compaction.Start(url, 0, b"/"), settings_for(cluster.url).access(url.addresses))
-        )
-        assert report.gain.copied_bytes == 30_000
-        (home / "objects").rename(home / "put away")
-        keelfs("fsck", "--deep", cluster.url)

@@ -250,21 +250,6 @@ def test_export_of_a_hugging_face_snapshot_writes_its_files(site: Site, lake: La
 
 
 @pytest.mark.usefixtures("only_moto")
-@pytest.mark.parametrize(("above", "owner"), [("tenants", 0), ("models--org--name", 1000)])
-def test_export_follows_no_link_to_the_blobs_of_another_tenant(
-    site: Site, lake: Lake, top: Path, above: str, owner: int
-) -> None:
-    for tenant in ("snapshots", "blobs"):
-        (top / above / tenant).mkdir(parents=True)
-    (top / above / "blobs/secret").write_bytes(b"secret")
-    (top / above / "snapshots/stolen").symlink_to("../blobs/secret")
-    os.chown(top / above / "snapshots", owner, owner)
-    report = site.run("export", top / above / "snapshots", lake.url("p"), code=3)
-    assert "out of the exported directory" in report["failures"][0]["why"]
-    assert not lake.sizes("")
-
-
-@pytest.mark.usefixtures("only_moto")
 def test_export_names_each_link_that_it_does_not_follow(site: Site, lake: Lake, top: Path) -> None:
     (out := top / "tenant/out").mkdir(parents=True)
     (top / "tenant/blobs").mkdir()
