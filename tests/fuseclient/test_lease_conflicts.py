@@ -250,6 +250,33 @@ async def test_nobody_can_read_a_copy_who_cannot_read_the_file(both: Scene, barr
     assert not await may_read(two, one.aside_files.listed.named[0].place[5:], *stranger)
 
 
+@pytest.mark.parametrize("closed", ["d/sub/f", "d/sub"])
+@pytest.mark.parametrize("how", ["move", "chmod"])
+async def test_what_is_written_after_a_refused_change_of_access_stays_private(both: Scene, how: str, closed: str) -> None:
+    one, two = both.one, both.two
+    for path in ("d/sub", "d/private"):
+        await one.mkdir(path)
+    await one.write("d/sub/f", OLD)
+    await chmod(one, "d/private", 0o700)
+    await one.sync()
+    async with both.away():
+        if how == "move":
+            await one.rename(closed, "d/private/x")
+        else:
+            await chmod(one, closed, 0o700)
+        await one.write(path := "d/sub/f".replace(closed, "d/private/x" if how == "move" else closed), MINE)
+        async with meanwhile(both):
+            if how == "move":
+                await answer(two.fs.names.rmdir(*await two.place("d/private"), USER))
+            else:
+                await chmod(two, closed, 0o775)
+    await answer(one.meta.drained())
+    assert await two.read("d/sub/f") == OLD
+    place = dict(one.aside_files.listed.named)[path].removeprefix("/mnt/")
+    assert await two.read(place) == MINE
+    assert not await may_read(two, place, 2000, 2000)
+
+
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """As after a takeover."""
     monkeypatch.setattr(both.one.aside_files, "names", dict)

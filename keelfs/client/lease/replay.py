@@ -5,6 +5,9 @@
     a file could not be moved   or linked: no later change may remove or replace it at its old name
     anything else               the change is left out, with a warning. It has no data
 
+A change that was not applied may have been meant to close a file or a directory to others. So what is written there after it
+goes into a copy too.
+
 Files are named at the end, because a later rename may still bring one to the place where its program wants it.
 """
 
@@ -67,6 +70,7 @@ class Replay:
         self._reasons: dict[int, str] = {}  # and why
         self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
         self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
+        self._exposed: set[int] = set()  # inodes that others may be able to read, although their program has closed them
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
@@ -96,6 +100,7 @@ class Replay:
         message = getattr(request, kind)
         astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)} | self._occupied.keys()
         is_copied = not self._copies.keys().isdisjoint(footprint.inodes(kind, message))
+        is_copied = is_copied or (kind in _WRITING and self._is_exposed(message.ino))
         return is_copied or (kind in ("rename", *_REMOVING) and not astray.isdisjoint(footprint.names(kind, message)))
 
     async def _try(self, request: pb.Request) -> FsError | None:
@@ -140,7 +145,16 @@ class Replay:
         moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
         kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
         self._occupied |= kept
+        self._exposed.update(kept.values())
         return kept
+
+    def _is_exposed(self, ino: int, parent: int = 0) -> bool:
+        """Whether a change of the inode, or of a directory above it, was not applied."""
+        seen = set()
+        while self._exposed and ino and ino not in seen:
+            seen.add(ino)
+            ino, parent = parent or (self._wanted.get(ino) or self._known.get(ino) or (0,))[0], 0
+        return not seen.isdisjoint(self._exposed)
 
     def _note(self, attr: Attr, error: FsError) -> str:
         self.affected.update((attr.ino, attr.fields.parent))
@@ -150,6 +164,8 @@ class Replay:
     def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
         name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
         path = self._aside_files.path(name, self._known | self._wanted)
+        if kind != "link":
+            self._exposed.add(attr.ino)
         _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
     # --- names ---
@@ -250,10 +266,14 @@ class Replay:
         if copy is not None:
             draft = copy.draft
         else:
-            error = await self._try(request)
+            has_data = kind in _WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
+            if has_data and self._is_exposed(attr.ino, attr.fields.parent):
+                error: FsError | None = FsError(errno.EIO, "an earlier change of its place or its permissions was refused")
+            else:
+                error = await self._try(request)
             if error is None:
                 return
-            if kind not in _WRITING and not (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE):
+            if not has_data:
                 if kind != "setattr" or request.setattr.valid != SetAttrValid.CTIME:
                     self._leave_out(kind, attr, error)
                 return
