@@ -156,7 +156,7 @@ def release(target: PathArgument, name: _NameArgument, label: _HoldArgument = "k
         await at.hold(os.fsencode(name), label, release=True)
 
     with_snapshots(target, f"release the snapshot {name}", work)
-    _tell(target, name, f"has no hold {label}", as_json)
+    _tell(target, name, f"no longer has the hold {label}", as_json)
 
 
 def schedule(
