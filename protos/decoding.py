@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError, Message
 
 _M = TypeVar("_M", bound=Message)
 
-#: At all depths together. The largest request of a mount has 20,000: a user's 65,536 groups.
+#: At all depths together. A mount's largest request counts as about 20,000, for the packed list of a user's 65,536 groups.
 FIELDS_MAX: Final = 1 << 15
 #: The memory of a decoded field, at most. Packed 64-bit numbers need that much, and an empty sub-message about 100.
 FIELD_BYTES: Final = 512

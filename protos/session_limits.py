@@ -2,7 +2,7 @@
 
 from typing import Final
 
-#: A client may choose exactly so many bytes of its secret. With more, it would choose its lease period.
+#: The length of a session's secret.
 RANDOM_BYTES: Final = 32
 #: The most files that a session holds open.
 HELD_MAX: Final = 1 << 18

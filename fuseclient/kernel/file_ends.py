@@ -29,8 +29,8 @@ _LOOK_AGAIN_S: Final = 0.001
 @dataclass(slots=True)
 class _Repetition:
     until_s: float
-    refused: list[range] = field(default_factory=list)  # in bytes; nothing has overtaken a READ that begins in one of them
-    is_awaited: bool = False
+    refused: list[range] = field(default_factory=list)  # the bytes of refused READs; a READ that begins there repeats one
+    is_awaited: bool = False  # the repetition has not arrived yet
     callers: set[int] = field(default_factory=set)  # of the repetitions that were answered
 
 
@@ -59,23 +59,23 @@ class FileEnds:
     def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool:
         """Decide on a buffered READ of `size` bytes that has found `length`, of a file in `old_sizes`. The caller must send the
         answer, or EINTR, before it returns to the event loop."""
-        is_disturbed = self._pages.has(nodeid)
+        is_dropping = self._pages.has(nodeid)
         if length == size or offset + length >= self.old_sizes[nodeid]:
-            if not is_disturbed and offset + length >= self.old_sizes[nodeid]:
+            if not is_dropping and offset + length >= self.old_sizes[nodeid]:
                 del self.old_sizes[nodeid]
             return True
-        # Such an answer changes the kernel's size too, and so overtakes the READ that has the real end.
+        # After an empty answer, the kernel takes `offset` for the size. That overtakes the READ that has the real end.
         is_beyond_end = offset > 0 and not length
-        if not is_disturbed and not is_beyond_end:
+        if not is_dropping and not is_beyond_end:
             del self.old_sizes[nodeid]
             return True
         repetition = self._defer(nodeid)
-        if is_disturbed and not any(offset in one for one in repetition.refused):
+        if is_dropping and not any(offset in one for one in repetition.refused):
             self._pages.wait_until_begun(nodeid)
             repetition.refused.append(range(offset, offset + size))
             repetition.is_awaited, repetition.until_s = True, monotonic() + DEFER_S
             return False
-        if is_disturbed:
+        if is_dropping:
             repetition.callers.add(pid)
             if repetition.is_awaited:
                 repetition.is_awaited, repetition.until_s = False, monotonic() + DEFER_S

@@ -293,7 +293,7 @@ class KernelDriver:
                 now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
                 self._send(unique, route, ino, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
-            self._send_error(unique, errno.EIO)
+            self._refuse(unique, route, ino, request, pid, FsError(errno.EIO, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, pid, error)
         if not now_s:
@@ -375,7 +375,8 @@ class KernelDriver:
                 value = self._checked_end(ino, request, pid, value)
             self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
         except asyncio.CancelledError:
-            self._send_error(unique, errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO)
+            code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
+            self._refuse(unique, route, ino, request, pid, FsError(code, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, pid, error)
         if meter is not None:
@@ -437,19 +438,19 @@ class KernelDriver:
                 raise
 
     def _refuse(self, unique: int, route: Route, ino: int, request: Any, pid: int, error: Exception) -> None:
-        if isinstance(error, FsError):
-            if route.opcode == Opcode.LOOKUP and (kept := kept_name(self._port, unique, ino, request, error.errno)):
-                with contextlib.suppress(OSError):  # as in `_send_error`
-                    self._send(unique, route, ino, None, kept)
-                return
-            code = errno.ESTALE if error.errno == errno.ENOENT and route.opcode in GONE else error.errno
-            if code == errno.ESTALE:
-                self._port.operations.looks_again(pid)
-            self._send_error(unique, code)
+        code = error.errno if isinstance(error, FsError) else errno.EIO
+        if not isinstance(error, FsError):
+            self._failures += 1
+            log.error("%s failed", route.opcode.name, exc_info=error)
+        if route.opcode == Opcode.LOOKUP and (kept := kept_name(self._port, unique, ino, request, code)):
+            with contextlib.suppress(OSError):  # as in `_send_error`
+                self._send(unique, route, ino, None, kept)
             return
-        self._failures += 1
-        log.error("%s failed", route.opcode.name, exc_info=error)
-        self._send_error(unique, errno.EIO)
+        if code == errno.ENOENT and route.opcode in GONE:
+            code = errno.ESTALE
+        if code == errno.ESTALE:
+            self._port.operations.looks_again(pid)
+        self._send_error(unique, code)
 
     def _send_error(self, unique: int, code: int) -> None:
         self._refusal = (unique, code)

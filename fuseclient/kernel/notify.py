@@ -289,7 +289,7 @@ class KernelNotifier:
         self, names: asyncio.Future[None] | None, expired_s: float, pages: dict[int, asyncio.Future[None]]
     ) -> None:
         """A request on a directory holds its lock until it is answered, which may wait for another mount, which waits for this
-        one. So the wait for a blocked name ends when the name has expired."""
+        one. So the wait for a blocked name ends after CACHED_S. With the default --entry-cache, it has expired by then."""
         if names is not None:
             await asyncio.wait([names], timeout=CACHED_S)
         if (left_s := expired_s - time.monotonic()) > 0:

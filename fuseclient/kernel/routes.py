@@ -38,7 +38,7 @@ from keelfs.client.statistics.meter import Totals
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.callers import locks_open_file
-from keelfs.fuseclient.kernel.dentries import Dentries, warn_of_limited_lifetime
+from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.programs import Programs
@@ -73,7 +73,7 @@ class Port:
         self.totals = totals or Totals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        # Without a lifetime, every use of a name is a lookup, whose answer may depend on the caller.
+        # Without a lifetime, the answer to a lookup may depend on the caller. So `kept_name` must not replace an error.
         self.tracks_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
         self._uncached = self._replies(0, 0)
@@ -425,7 +425,7 @@ def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     return chosen
 
 
-#: The kernel uses the last one for a file without a name.
+#: These are not names of the directory. The kernel sends "/" for O_TMPFILE.
 _NO_NAMES: Final = (b".", b"..", b"/")
 
 
@@ -448,6 +448,8 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
     known = port.dentries.get(ino, r.name)
     if known is None or known[0] not in port.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
         return None
+    if port.notifier.ends.is_deferred(known[0]):  # no invalidation may be sent, so the kernel would believe the attributes
+        return replies.error(unique, KEEPS_NAME)
     port.notifier.invalidate_inode(known[0], data=False)
     port.nodes.add(known[0])
     return replies.same_entry(unique, known[0], known[2])

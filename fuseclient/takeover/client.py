@@ -42,8 +42,8 @@ _CREATED_S: Final = 10.0
 class RecordedSession(Session):
     """Until a change is submitted, its `id` is the number of the kernel's request, or 0.
 
-    `is_on_trial`: a new holder may have been given other servers than the mount's. That they do not know the session must cost
-    no lock, so until the first attach only the attempt to wake it is recorded. `was_dormant`: the session has expired, and no
+    `is_on_trial`: a new holder may have been given other servers than the mount's. If those do not know the session, no lock
+    may be lost. So until the first attach, an expiry is recorded only as WAKING. `was_dormant`: the session has expired, and no
     earlier worker has dealt with that."""
 
     def __init__(self, records: VolumeRecords, *, is_on_trial: bool) -> None:

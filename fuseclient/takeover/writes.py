@@ -57,7 +57,7 @@ class WriteSpace:
 
 
 class RecordedWrites:
-    """The writes of a volume. `store` flushes all its files. `version_of`: an open file."""
+    """The writes of a volume. `store` flushes all its files. `version_of` returns an open file's version, or 0."""
 
     def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace) -> None:
         self.slots = slots
@@ -191,7 +191,7 @@ class FileWrites:
             self._all.files.discard(self)
 
     def version(self) -> int:
-        """Of the file at its last write."""
+        """The file's version at its last recorded write."""
         return max((queue[-1].version for queue in self._queues if queue), default=0)
 
     def oldest(self) -> RecordedWrite | None:

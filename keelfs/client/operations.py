@@ -119,7 +119,8 @@ class KernelCache(Protocol):
         """Drop the attributes, and with `data` also the pages. `old_size`: of a file that may have become shorter, in bytes."""
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages into which the kernel has copied the refused part of a write. They are gone when this returns."""
+        """Drop the pages into which the kernel has copied the refused part of a write. This blocks for at most 1 s, until
+        only a page that the write keeps locked is left."""
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """A name has changed: look it up again when it is used next, and drop the directory's cached listing."""

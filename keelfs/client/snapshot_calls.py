@@ -4,7 +4,8 @@ Nothing in a snapshot changes. So the kernel keeps all answers without a limit, 
 its connection. OPEN, OPENDIR and FLUSH get ENOSYS: the kernel then stops sending them, and keeps pages and listings. Reads come
 without a handle, and no close follows. The service holds no file open, because it refuses to delete a mounted snapshot.
 
-The caches go only when the mount loses its access, or its grant changes. A snapshot can be deleted while the session is
+The caches go only when the mount loses its access, or its grant changes. Even then, a program whose working directory has left
+the mount's own cache can go on reading what the kernel has cached below it. A snapshot can be deleted while the session is
 dormant, or at a mirror's source. The next attach then ends the access for good (session/connector.py), so the caches never mix
 with those of a later snapshot that has the same inode numbers.
 """

@@ -94,7 +94,7 @@ def decode_frame(raw: bytes) -> meta_pb2.ClientFrame:
     if len(frame.attach.new_secret) not in (0, RANDOM_BYTES):
         raise FrameError(f"a new secret of {len(frame.attach.new_secret)} bytes; it has {RANDOM_BYTES}")
     frame.DiscardUnknownFields()
-    return copy.copy(frame)  # an attach waits, and the original keeps the memory of all that it has dropped
+    return copy.copy(frame)  # this frees the memory of the discarded fields; an attach may wait long
 
 
 def decode_request(raw: bytes) -> meta_pb2.Request:

@@ -150,7 +150,8 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         await self._require_keys(volume.settings_json, request.settings_json)
         self._require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
         if _leaves_store(volume.settings_json, request.settings_json):
-            await leader_state.sessions.close_dormant(volume.id)  # or a truncation would arrive, and its data be refused
+            # Otherwise a returning mount's truncation would be applied, and the data that it wrote afterwards refused.
+            await leader_state.sessions.close_dormant(volume.id)
         keeps_leases = _concerns_only_backups(request.settings_json)
         async with contextlib.nullcontext() if keeps_leases else leader_state.leasing.suspended(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)

@@ -1,7 +1,7 @@
 """Creates and deletes the snapshots of schedules, as schedule_rule.py decides.
 
 The state has all that this needs, so a new leader continues. The schedules take turns, with a pause after each and after each
-operation. So many of them spread over minutes. One identity has at most TURNS_MAX turns in a round, and its others in the next.
+operation. So many of them spread over minutes. At most TURNS_MAX schedules of one identity run in a round, the rest later.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from keelfs.core import entry as ops
 
 UNIT_S: Final = 30e-6
 UNIT_BYTES: Final = 8192
-#: Of a user. A change keeps them decoded until it is applied, and so many take about UNIT_BYTES.
+#: So many supplementary groups of a caller count as one unit: decoded, they take about UNIT_BYTES.
 UNIT_GROUPS: Final = 256
 
 EXTRA: Final[dict[type, Callable[[Any], int]]] = {

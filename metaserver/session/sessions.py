@@ -416,7 +416,7 @@ class Sessions:
         self._is_back(session)
 
     def listed(self, session: LiveSession) -> None:
-        """The client uses the stream of its last attach, so that has listed all its open files. Or it never will."""
+        """Stop waiting for the session's open files: its client has confirmed its last attach, is overdue, or is gone."""
         if session.is_unlisted:
             session.is_unlisted = False
             self._unlisted.discard(session)

@@ -1,7 +1,7 @@
 """Digests of key ranges at marked indexes, for comparing replicas.
 
 A marker names a range: a number of keys behind a given one. So no digest takes long or holds pages for long,
-however large the state is. Any other marker means the whole state.
+however large the state is. A marker without a valid range means the whole state.
 
 A mark is a view taken between two entries. A worker thread computes the digests one after the other, and the results of the
 last MARKS_MAX marks are kept. At most WAITING_MAX views wait at once, because each holds memory and pages. When there are more

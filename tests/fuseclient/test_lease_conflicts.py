@@ -10,6 +10,7 @@ import os
 import stat
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -275,6 +276,26 @@ async def test_what_is_written_after_a_refused_change_of_access_stays_private(bo
     place = dict(one.aside_files.listed.named)[path].removeprefix("/mnt/")
     assert await two.read(place) == MINE
     assert not await may_read(two, place, 2000, 2000)
+
+
+@pytest.mark.parametrize("how", ["rename", "link", "copy"])
+async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scene, how: str) -> None:
+    one, journal = both.one, both.one.meta.router.journal
+    await one.mkdir("d/sub")
+    await one.write("d/large", OLD * 200)
+    await one.sync()
+    async with both.away():
+        await chmod(one, "d/sub", 0o700)
+        arrive = {"rename": one.rename, "link": one.link, "copy": partial(copy, one)}[how]
+        arriving = asyncio.ensure_future(arrive("d/large", "d/sub/x"))  # only the copy waits for the service
+        await until(lambda: arriving.done() or journal._following or any(change.answer for change in journal._queue))
+        async with meanwhile(both):
+            await chmod(both.two, "d/sub", 0o775)
+    with pytest.raises(FsError, match="set aside") if how == "copy" else contextlib.nullcontext():
+        await arriving
+    await answer(one.meta.drained())
+    assert await both.two.read("d/large") == OLD * 200
+    assert await both.two.find("d/sub/x") is None or not await both.two.read("d/sub/x")
 
 
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

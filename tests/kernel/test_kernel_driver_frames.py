@@ -10,16 +10,18 @@ import struct
 import subprocess
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from toy_filesystem import ROOT, ToyFilesystem
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, FsError
 from keelfs.client.files import permission
 from keelfs.client.operations import FATTR_SIZE, Caller, Opened
 from keelfs.fuseclient.kernel import callers, protocol, unseen
+from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import KernelNotifier
@@ -224,6 +226,21 @@ async def test_forgetting_is_not_answered(kernel: FakeKernel) -> None:
     await kernel.tell(Opcode.FORGET, nodeid, b"")
     await kernel.reply()  # malformed; the kernel would ignore what nobody waits for
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
+
+
+@pytest.mark.parametrize("error", [FsError(errno.EACCES, "refused"), asyncio.CancelledError(), RuntimeError("a bug")], ids=repr)
+async def test_no_failed_lookup_takes_a_name_from_the_kernel(
+    kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, error: BaseException
+) -> None:
+    """The kernel would detach the mounts on it."""
+    await kernel.ask(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"name\0")
+    _, found = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
+    monkeypatch.setattr(kernel.toy, "lookup", Mock(side_effect=error))
+    monkeypatch.setattr(KernelNotifier, "invalidate_inode", Mock())
+    code, kept = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
+    assert (code, kept[:8]) == (0, found[:8])
+    monkeypatch.setattr(FileEnds, "is_deferred", Mock(return_value=True))  # the kernel would believe the reply's size of 0
+    assert await kernel.ask(Opcode.LOOKUP, 1, b"name\0") == (-errno.ENOMEM, b"")
 
 
 async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:

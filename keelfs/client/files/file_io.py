@@ -260,7 +260,7 @@ class FileIo:
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino, version = file.ino, attr.data_version
-        # An earlier open may have been told to drop old pages. The kernel has surely done so only when it reads.
+        # Another open may have been told to drop the old pages. Only a READ proves that the kernel has done so.
         keep = self._cache.pages.get(ino) == version and (file.opens == 1 or file.paged)
         if not keep:
             self._cache.pages.put(ino, version)

@@ -4,7 +4,8 @@ A copy goes to the first place that takes it: beside the file, a private directo
 on this machine. The plain data of an encrypted volume never goes to a disk.
 
 Nobody may read a copy who could not read the file. But its ACL, its mode and the directories above it may have changed, or be
-gone. So a copy is closed to everybody except its owner, and only the mount's own user can enter the private directories.
+gone. So a copy is closed to everybody except its owner, and a private directory admits one user: the mount's own, or the
+creator of a new file.
 
 Requests go straight to the session. They must not wait for the journal, which waits for the copy.
 """

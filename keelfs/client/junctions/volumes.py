@@ -377,8 +377,8 @@ class VolumeKernel:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
-        """A volume that is taken over invalidates its root. A stand-in needs none of that, because it is not cached. And the
-        kernel would ignore the real attributes that it is waiting for, and refuse the program by the stand-in's mode."""
+        """Invalidate an inode, except the root while its volume opens and the kernel has only the stand-in. That is not cached.
+        And the invalidation would make the kernel ignore the real attributes, and refuse a program by the stand-in's mode."""
         volume, at = self._volume, self._volume.junction
         if not (ino == volume.root and not data and volume.opening is not None and at is not None and at.has_stand_in):
             self._kernel.invalidate_inode(volume.shown(ino), data=data, old_size=old_size)

@@ -362,15 +362,16 @@ class Journal:
             raise FsError(error.errno, error.detail)
         request.after = 0
         kind = request.WhichOneof("op") or ""
-        files = (*footprint.inodes(kind, getattr(request, kind)), *request.found[kind == "rename" :])
+        replaced = request.found[1:] if kind == "rename" else request.found  # a rename's first inode only moves
+        files = (*footprint.inodes(kind, getattr(request, kind)), *replaced)
         request.seen = max([request.seen, *(self._written.get(ino, 0) for ino in files)])
         answer = self._sender.write_back(request)
         self._sender.flush()
         self._applied(request, await answer, version)
 
     def _applied(self, request: pb.Request, response: pb.Response, version: int) -> None:
-        """A leader remembers the late changes that it has applied. The next one takes them for another mount's, and refuses
-        further changes of these files. Then the replay tells it better."""
+        """Remember the version that a late change has given to its files. A new leader would take that write for another
+        mount's, so a replay sends this version as `seen`."""
         if version <= self._late_until:
             kind = request.WhichOneof("op") or ""
             for ino in footprint.written(kind, getattr(request, kind)):

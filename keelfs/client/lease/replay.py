@@ -5,8 +5,8 @@
     a file could not be moved   or linked: no later change may remove or replace it at its old name
     anything else               the change is left out, with a warning. It has no data
 
-A change that was not applied may have been meant to close a file or a directory to others. So what is written there after it
-goes into a copy too.
+A change that was not applied may have been meant to keep others out of a file or a directory. So later writes there go into a
+copy too, and no file is moved or linked there.
 
 Files are named at the end, because a later rename may still bring one to the place where its program wants it.
 """
@@ -39,6 +39,7 @@ _MAKING: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
 _NAMING: Final = _MAKING | {"link", "rename"}
 _REMOVING: Final = frozenset(("unlink", "rmdir"))
 _WRITING: Final = frozenset(("commit_slices", "fallocate"))
+_EXPOSED: Final = FsError(errno.EIO, "an earlier change that may have been meant to keep others out was refused")
 
 _log = get_logger(__name__)
 
@@ -70,7 +71,7 @@ class Replay:
         self._reasons: dict[int, str] = {}  # and why
         self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
         self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
-        self._exposed: set[int] = set()  # inodes that others may be able to read, although their program has closed them
+        self._exposed: set[int] = set()  # inodes with a refused change that may have been meant to keep others out
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
@@ -99,8 +100,10 @@ class Replay:
             return False
         message = getattr(request, kind)
         astray = {self._wanted.get(ino) for ino in (*self._real, *self._copies)} | self._occupied.keys()
-        is_copied = not self._copies.keys().isdisjoint(footprint.inodes(kind, message))
-        is_copied = is_copied or (kind in _WRITING and self._is_exposed(message.ino))
+        inodes = footprint.inodes(kind, message)
+        if any(map(self._is_exposed, (*inodes, *footprint.parents(kind, message)))):
+            return True
+        is_copied = not self._copies.keys().isdisjoint(inodes)
         return is_copied or (kind in ("rename", *_REMOVING) and not astray.isdisjoint(footprint.names(kind, message)))
 
     async def _try(self, request: pb.Request) -> FsError | None:
@@ -183,7 +186,9 @@ class Replay:
             self.affected.add(wanted[0])
             self._note_unmoved(request)
             return
-        error = await self._try(request)
+        source = message.parent if kind == "rename" else ino
+        exposes = kind not in _MAKING and self._is_exposed(wanted[0]) and not self._is_exposed(source)
+        error = _EXPOSED if exposes else await self._try(request)
         if error is None:
             if kind != "link" or ino not in self._real:
                 self._wanted[ino] = wanted
@@ -193,7 +198,7 @@ class Replay:
             await self._refuse_exchange(request, attr, error)
             return
         self._wanted[ino], self._reasons[ino] = wanted, self._note(attr, error)
-        real = await self._name_aside(request, kind, attr, fields)
+        real = None if exposes else await self._name_aside(request, kind, attr, fields)
         if real is not None:
             self._real[ino] = real
         elif kind in _MAKING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
@@ -267,10 +272,7 @@ class Replay:
             draft = copy.draft
         else:
             has_data = kind in _WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
-            if has_data and self._is_exposed(attr.ino, attr.fields.parent):
-                error: FsError | None = FsError(errno.EIO, "an earlier change of its place or its permissions was refused")
-            else:
-                error = await self._try(request)
+            error = _EXPOSED if has_data and self._is_exposed(attr.ino, attr.fields.parent) else await self._try(request)
             if error is None:
                 return
             if not has_data:

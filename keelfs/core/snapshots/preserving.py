@@ -34,7 +34,8 @@ from keelfs.core.write_buffer import merge
 #: One log entry visits at most _REACH directories, and _PARENTS_MAX parents of a file. Beyond that, the history becomes vague.
 _REACH: Final = 2 * ancestors.REACH
 _PARENTS_MAX: Final = 64
-#: So do those of directories, once it has noted this many changes for further snapshots: all its writes end in one step.
+#: After so many notes in one log entry, the histories of further directories become vague too, because all writes of an entry
+#: are committed in one step.
 _NOTES_MAX: Final = 4096
 _SLOWDOWN: Final = 5
 #: Besides the keys of inodes: what saved versions own, and the histories, which the removal of a snapshot changes.
