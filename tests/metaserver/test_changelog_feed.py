@@ -82,17 +82,18 @@ async def test_records_are_the_log_entries_across_a_restart(tmp_path):
         peer = await harness.peer()
         for number in range(300):
             await peer.create(b"f%d" % number)
-        first = await records(stub, 303)
+        count = 302  # with the volume and the session
+        first = await records(stub, count)
         await checkpoint(harness)
-        assert await records(stub, 303) == first  # from the files now
+        assert await records(stub, count) == first  # from the files now
         await peer.create(b"last")
     async with serving(tmp_path, volume=False) as harness, feed(harness) as stub:
-        again = await records(stub, 304)
-        assert again[:303] == first
+        again = await records(stub, count + 1)
+        assert again[:count] == first
         assert [one.previous for one in again] == [0, *(one.index for one in again[:-1])]
-        entry = raft_pb2.LogEntry.FromString(again[303].payload)
+        entry = raft_pb2.LogEntry.FromString(again[count].payload)
         assert meta_pb2.Request.FromString(entry.items[0].client).create.name == b"last"
-        assert again[303].numbers[0] > 0
+        assert again[count].numbers[0] > 0
         middle = again[150]
         assert (await records(stub, 1, middle.index, middle.digest))[0] == again[151]
 

@@ -30,7 +30,7 @@ from keelfs.metaserver.proxy.proxied_session import ProxiedSession
 from keelfs.metaserver.serving import leader_activity
 from keelfs.metaserver.serving.attachments import Attachments
 from keelfs.metaserver.session.endings import Ending
-from keelfs.metaserver.session.sessions import AttachRefused
+from keelfs.metaserver.session.sessions import IDLE_S, AttachRefused
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import link_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -315,7 +315,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         await until(lambda: session.heard_s > heard_s, "a heartbeat")
         assert session.awaited
         await until(lambda: session.is_vouched, "the proxy to vouch")
-        session.heard_s -= 2 * session.idle_s
+        session.heard_s -= 2 * IDLE_S
         with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
             other.server.leader_state.sessions._replaceable([session], "at its limit", True)  # noqa: SLF001
 

@@ -36,6 +36,8 @@ RECOVERY_S: Final = 180.0
 
 _COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
+#: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
+_SESSION_TTL: Final = ("--session-ttl", "30s")
 
 
 class World:
@@ -45,7 +47,7 @@ class World:
         self.home = home
         self.key_file = home / "keys" if is_encrypted else None
         env = SUITE_SETTINGS | ({"KEELFS_KEY_FILE": str(self.key_file)} if is_encrypted else {})
-        self.cluster = Cluster(home, 3, ("--session-ttl", "3m"), env=env, groups=len(GROUPS))
+        self.cluster = Cluster(home, 3, _SESSION_TTL, env=env, groups=len(GROUPS))
         self.mirror = _mirror_at(home / "mirror")
         self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
         self.held = Held(self.cluster, HELD)
@@ -178,4 +180,4 @@ def _mirror_at(home: Path) -> Cluster:
     home.mkdir()
     [port] = free_ports(1, 3 * len(GROUPS))
     node = LocalNode("m1", *(f"127.0.0.1:{port + more}" for more in range(3)))
-    return Cluster(home, options=("--session-ttl", "3m"), plan=LocalPlan(home, (node,)), groups=len(GROUPS))
+    return Cluster(home, options=_SESSION_TTL, plan=LocalPlan(home, (node,)), groups=len(GROUPS))

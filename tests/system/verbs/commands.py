@@ -14,7 +14,7 @@ from tests.system.plan import Kind, verb
 from tests.system.step import ROOT, SIZES, Skip, Step
 from tests.system.tree import Tree, build, difference, differences, require_equal, scan
 from tests.system.verbs import files
-from tests.system.world import MOUNTS
+from tests.system.world import MOUNTS, RECOVERY_S
 from tests.waiting import wait_for
 
 _SNAPSHOTS_MAX: Final = 5
@@ -103,9 +103,8 @@ def remove_tree(step: Step) -> None:
     step.model.remove(directory)
     for file in step.model.below(AREAS, is_file) if has_links else ():
         real, links = step.top / file, (step.model.top / file).stat().st_nlink
-        wait_for(
-            lambda real=real, links=links: real.stat().st_nlink == links, f"the leader to remove the other names of {file}"
-        )
+        what = f"the leader to remove the other names of {file}"
+        wait_for(lambda real=real, links=links: real.stat().st_nlink == links, what, RECOVERY_S)
 
 
 @verb(Kind.ALONE, weight=1)
