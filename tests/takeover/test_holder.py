@@ -169,7 +169,7 @@ def test_an_old_kernel_fails_only_the_requests_in_hand(cluster: Cluster, monkeyp
         with (mount.path / "old").open() as file:
             waiting = threads.submit(fcntl.flock, file, fcntl.LOCK_EX)
             wait_for(mount.waits_for_lock, "the wait")
-            with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
+            with pytest.raises(OSError, check=lambda error: error.errno == errno.ENOMEM):  # EIO would detach submounts
                 (mount.path / mortal.POISON).stat()
             with pytest.raises(OSError, check=lambda error: error.errno == errno.EIO):
                 waiting.result()

@@ -287,7 +287,8 @@ class Journal:
         self._flying -= 1
         error = answer.exception()
         if error is None:
-            self._applied(request, answer.result(), changes[0].version)
+            # An adopted batch may have no changes left, if its process died while it dropped their records.
+            self._applied(request, answer.result(), is_late=any(change.version <= self._late_until for change in changes))
             self._remove(changes)
         else:
             for change in changes:
@@ -367,12 +368,12 @@ class Journal:
         request.seen = max([request.seen, *(self._written.get(ino, 0) for ino in files)])
         answer = self._sender.write_back(request)
         self._sender.flush()
-        self._applied(request, await answer, version)
+        self._applied(request, await answer, is_late=version <= self._late_until)
 
-    def _applied(self, request: pb.Request, response: pb.Response, version: int) -> None:
+    def _applied(self, request: pb.Request, response: pb.Response, *, is_late: bool) -> None:
         """Remember the version that a late change has given to its files. A new leader would take that write for another
         mount's, so a replay sends this version as `seen`."""
-        if version <= self._late_until:
+        if is_late:
             kind = request.WhichOneof("op") or ""
             for ino in footprint.written(kind, getattr(request, kind)):
                 self._written[ino] = Attr(response.attr).version >> VERSION_SHIFT
