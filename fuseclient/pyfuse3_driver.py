@@ -301,8 +301,10 @@ class Adapter(pyfuse3.Operations):
         handle = self._handle(fh)
         data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
         ends = self.notifications.ends
-        if handle.ino in ends.old_sizes and not handle.is_direct and not ends.may_answer(handle.ino, off, size, len(data), 0):
-            raise pyfuse3.FUSEError(errno.EINTR)
+        while not handle.is_direct and (verdict := ends.may_answer(handle.ino, off, size, len(data), 0)) is not True:
+            if verdict is False:
+                raise pyfuse3.FUSEError(errno.EINTR)
+            await asyncio.wait((verdict,))
         self._totals.read_bytes += len(data)
         return data
 

@@ -23,6 +23,13 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo env "PATH=$PATH" make ${{ matrix.goal }}
+      - if: failure() # a seed repeats the steps, but not their timing
+        run: sudo tar --create --gzip --ignore-failed-read --file=logs.tar.gz /var/tmp/keel-system-* jepsen/results
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.goal }}-logs
+          path: logs.tar.gz
 
   soak:
     runs-on: ubuntu-24.04

@@ -53,7 +53,7 @@ def state_in(status: Path) -> str:
 
 def is_busy(pid: int) -> bool:
     """Whether a thread may still have to process an answer that has woken it. `pid` is 0 if we cannot see it."""
-    return not pid or state_in(Path(f"/proc/{pid}/status")) in ("R", "D")
+    return not pid or state_in(Path(f"/proc/{pid}/status")) == "R"
 
 
 def parse_exiting(stat: str) -> bool:

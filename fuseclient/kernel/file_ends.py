@@ -3,11 +3,17 @@
 No notification sets a size. A program that reads below the old size causes only a READ, and the kernel takes a short answer for
 the end of the file. But it ignores that end if the inode was invalidated, or got new attributes, since the request began. It
 then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c).
+The end in one short answer also makes the kernel ignore those in all READs that are under way.
 
 A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
-therefore refuses a short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel repeats it.
-Nothing may overtake that repetition. So the driver defers the file's invalidations, their acknowledgements and the answers
-with its attributes until the kernel has processed the repetition. If that takes too long, a program gets EINTR, not zeros.
+therefore trusts no short READ, and begins a *round*. For that time it defers the file's invalidations, their acknowledgements
+and the answers with its attributes. A round has three steps:
+1. The driver refuses each short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel
+   repeats it. The driver holds the repetitions until it has them all, or one with the real end.
+2. It answers the one with the lowest end, which nothing can have overtaken, and waits until the kernel has processed that.
+3. It answers the others, which are now beyond the end that the kernel knows.
+A repetition that misses its round is refused again, and on rare occasions a first try is no read-ahead. Then a program gets
+EINTR, not zeros.
 """
 
 from __future__ import annotations
@@ -21,17 +27,24 @@ from typing import Final
 from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.page_drops import PageDrops
 
-#: The longest wait for the repetition, and again for the caller to wake up. Other mounts' changes wait as long.
+#: The longest time for each step of a round. Other mounts' changes wait as long.
 DEFER_S: Final = 0.4
 _LOOK_AGAIN_S: Final = 0.001
 
 
 @dataclass(slots=True)
-class _Repetition:
+class _Round:
+    """One attempt to tell the kernel a file's end. `until_s`: the deadline of the present step."""
+
     until_s: float
-    refused: list[range] = field(default_factory=list)  # the bytes of refused READs; a READ that begins there repeats one
-    is_awaited: bool = False  # the repetition has not arrived yet
-    callers: set[int] = field(default_factory=set)  # of the repetitions that were answered
+    looked: asyncio.Future[None]  # held READs wait for it
+    #: The bytes and the caller of each refused READ. A READ that begins in these bytes is its repetition.
+    refused: list[tuple[range, int]] = field(default_factory=list)
+    awaited: set[int] = field(default_factory=set)  # those callers, until their repetitions arrive
+    held: dict[int, int] = field(default_factory=dict)  # the ends that held repetitions have found, by their offsets
+    end: int | None = None  # of the one READ that was answered
+    caller: int = 0  # of that READ
+    is_learnt: bool = False  # the kernel has processed that answer
 
 
 class FileEnds:
@@ -41,7 +54,7 @@ class FileEnds:
         self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
         self._pages = pages
         self._drop = drop
-        self._repetitions: dict[int, _Repetition] = {}
+        self._rounds: dict[int, _Round] = {}
 
     def changed(self, nodeid: int, old_size: int) -> None:
         """Record that a file has changed, which had this size."""
@@ -54,48 +67,67 @@ class FileEnds:
             self.old_sizes.pop(nodeid, None)
 
     def is_deferred(self, nodeid: int) -> bool:
-        return nodeid in self._repetitions
+        return nodeid in self._rounds
 
-    def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool:
-        """Decide on a buffered READ of `size` bytes that has found `length`, of a file in `old_sizes`. The caller must send the
-        answer, or EINTR, before it returns to the event loop."""
-        is_dropping = self._pages.has(nodeid)
-        if length == size or offset + length >= self.old_sizes[nodeid]:
-            if not is_dropping and offset + length >= self.old_sizes[nodeid]:
-                del self.old_sizes[nodeid]
+    def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool | asyncio.Future[None]:
+        """Decide on a buffered READ of `size` bytes that has found `length`. The caller must send the answer, or EINTR, before
+        it returns to the event loop. If the result is a future, the caller must ask again when that is done."""
+        end, old_size, is_dropping = offset + length, self.old_sizes.get(nodeid, 0), self._pages.has(nodeid)
+        if (current := self._rounds.get(nodeid)) is not None:
+            current.held.pop(offset, None)
+        if length == size and end < old_size:
             return True
-        # After an empty answer, the kernel takes `offset` for the size. That overtakes the READ that has the real end.
-        is_beyond_end = offset > 0 and not length
-        if not is_dropping and not is_beyond_end:
-            del self.old_sizes[nodeid]
+        has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
+        if end >= old_size or (has_real_end and not is_dropping):
+            if not is_dropping:
+                self.old_sizes.pop(nodeid, None)
             return True
-        repetition = self._defer(nodeid)
-        if is_dropping and not any(offset in one for one in repetition.refused):
+        current = current or self._begin_round(nodeid)
+        repeated = {caller for refused, caller in current.refused if offset in refused}
+        if is_repetition := bool(repeated):
+            current.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
+        if current.end is not None:
+            if current.is_learnt and end >= current.end:
+                return True
+        elif is_dropping and not is_repetition:
             self._pages.wait_until_begun(nodeid)
-            repetition.refused.append(range(offset, offset + size))
-            repetition.is_awaited, repetition.until_s = True, monotonic() + DEFER_S
+            current.refused.append((range(offset, offset + size), pid))
+            current.awaited.add(pid)
+            current.until_s = monotonic() + DEFER_S
             return False
-        if is_dropping:
-            repetition.callers.add(pid)
-            if repetition.is_awaited:
-                repetition.is_awaited, repetition.until_s = False, monotonic() + DEFER_S
-        if is_beyond_end:
-            repetition.refused.clear()
-        return True
+        elif has_real_end or not (current.awaited or any(other < end for other in current.held.values())):
+            current.end, current.caller, current.until_s = end, pid, monotonic() + DEFER_S
+            return True
+        if is_repetition:
+            current.held[offset] = end
+        return current.looked
 
-    def _defer(self, nodeid: int) -> _Repetition:
-        repetition = self._repetitions.get(nodeid)
-        if repetition is None:
-            repetition = self._repetitions[nodeid] = _Repetition(monotonic())
-            self._pages.defer(nodeid, self._drop(nodeid))
-            asyncio.get_running_loop().call_soon(self._resume_when_done, nodeid)
-        return repetition
+    def _begin_round(self, nodeid: int) -> _Round:
+        loop = asyncio.get_running_loop()
+        begun = self._rounds[nodeid] = _Round(monotonic(), loop.create_future())
+        self._pages.defer(nodeid, self._drop(nodeid))
+        loop.call_soon(self._look, nodeid)
+        return begun
 
-    def _resume_when_done(self, nodeid: int) -> None:
-        """The kernel processes a repetition in the caller's thread, which the answer has made runnable."""
-        repetition = self._repetitions[nodeid]
-        if monotonic() < repetition.until_s and (repetition.is_awaited or any(map(is_busy, repetition.callers))):
-            asyncio.get_running_loop().call_later(_LOOK_AGAIN_S, self._resume_when_done, nodeid)
+    def _look(self, nodeid: int) -> None:
+        """Advance a round, and let its held READs ask again."""
+        current, loop = self._rounds[nodeid], asyncio.get_running_loop()
+        is_overdue = monotonic() >= current.until_s
+        looked, current.looked = current.looked, loop.create_future()
+        looked.set_result(None)
+        if current.end is None:
+            is_over = is_overdue and not (current.awaited and current.held)
+            if is_overdue:  # nobody has waited for those read-aheads
+                current.awaited.clear()
+                current.until_s = monotonic() + DEFER_S
+        elif current.is_learnt:
+            is_over = is_overdue or not (current.awaited or current.held)
         else:
-            del self._repetitions[nodeid]
+            is_over = False
+            if is_overdue or not is_busy(current.caller):  # the kernel processes an answer in the caller's thread
+                current.is_learnt, current.until_s = True, monotonic() + DEFER_S
+        if is_over:
+            del self._rounds[nodeid]
             self._pages.resume(nodeid)
+        else:
+            loop.call_later(_LOOK_AGAIN_S, self._look, nodeid)

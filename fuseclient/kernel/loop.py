@@ -287,11 +287,11 @@ class KernelDriver:
             if value is not None and hasattr(value, "__await__"):
                 self._answer_later(unique, route, ino, request, pid, value)
             elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):
-                if self._old_sizes and opcode == Opcode.READ:
-                    value = self._checked_end(ino, request, pid, value)
-                reply = route.encode(self._port, unique, ino, request, value)
-                now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
-                self._send(unique, route, ino, value, reply)
+                is_checked = self._old_sizes and opcode == Opcode.READ
+                if not is_checked or (value := self._checked_end(unique, route, ino, request, pid, value)) is not None:
+                    reply = route.encode(self._port, unique, ino, request, value)
+                    now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
+                    self._send(unique, route, ino, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
             self._refuse(unique, route, ino, request, pid, FsError(errno.EIO, "cancelled"))
         except Exception as error:
@@ -372,7 +372,9 @@ class KernelDriver:
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
             if self._old_sizes and route.opcode == Opcode.READ:
-                value = self._checked_end(ino, request, pid, value)
+                value = self._checked_end(unique, route, ino, request, pid, value)
+                if value is None:
+                    return
             self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
         except asyncio.CancelledError:
             code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
@@ -382,14 +384,19 @@ class KernelDriver:
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _checked_end(self, ino: int, request: codec.Read, pid: int, pieces: Any) -> Any:
-        """The result of a READ. Raises FsError if the kernel might ignore the end of the file that it shows (file_ends.py)."""
+    def _checked_end(self, unique: int, route: Route, ino: int, request: codec.Read, pid: int, pieces: Any) -> Any:
+        """The result of a READ, or None if its answer is delayed. Raises FsError if the kernel might ignore the end of the file
+        that it shows (file_ends.py)."""
         if ino not in self._old_sizes or request.flags & os.O_DIRECT:
             return pieces
         length = sum(map(len, pieces))
-        if not self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid):
+        verdict = self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid)
+        if verdict is False:
             raise FsError(errno.EINTR)
-        return pieces if length == request.size else _AtOnce(pieces)
+        if verdict is True:
+            return pieces if length == request.size else _AtOnce(pieces)
+        self._answer_later(unique, route, ino, request, pid, _after(verdict, pieces))
+        return None
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""

@@ -308,7 +308,8 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
         code = ctypes.get_errno()
         if code == errno.EBUSY:
             raise MountError(
-                f"{path} is in use; end the programs that use it (fuser -vm {shlex.quote(path)}), or detach it now with --lazy"
+                f"{path} is in use; end the programs that use it (fuser -vm {shlex.quote(path)}) and unmount what is "
+                f"mounted inside it (findmnt -R {shlex.quote(path)}), or detach it now with --lazy"
             )
         raise MountError(f"cannot unmount {path}: {os.strerror(code)}")
 

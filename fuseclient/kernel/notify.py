@@ -193,18 +193,17 @@ class KernelNotifier:
             return
         nodeid = self.nodeid(ino)
         self.ends.changed(nodeid, old_size)
-        # Dropping the pages drops the attributes, too. Only a drop shows that it has overtaken a READ (file_ends.py).
-        if data or not self._started or nodeid in self.ends.old_sizes:
-            self.pages.put(nodeid, inval_inode(nodeid, data=True))
-        self._forget_attributes(nodeid)
+        self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
 
-    def _forget_attributes(self, nodeid: int) -> None:
+    def _forget_attributes(self, nodeid: int, *, and_pages: bool = False) -> None:
         if self._started and not self._closed and not self.ends.is_deferred(nodeid):
             try:
                 self._channel.send(inval_inode(nodeid, data=False))
             except OSError as failure:  # if the mount is gone, the next read reports it
-                if failure.errno == errno.ENOENT:
-                    self.pages.put(nodeid, inval_inode(nodeid, data=True))  # see `_drop`
+                and_pages |= failure.errno == errno.ENOENT  # see `_drop`
+        # Only a drop that begins afterwards shows that the invalidation has overtaken a READ (file_ends.py).
+        if and_pages or nodeid in self.ends.old_sizes:
+            self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
         """See KernelCache. The WRITE keeps its last page locked only if that page is incomplete, so nobody can read it."""
@@ -214,12 +213,21 @@ class KernelNotifier:
             self._ranges.wait_until_begun(key, even_if_queued=True)
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
+        """Drop a name that has changed, with the mounts on it. An expiry would not last: a caller whose LOOKUP was just
+        answered renews the name when it wakes up."""
+        self._tell_entry(parent, name, self._flags if self._dentries is None else 0)
+
+    def expire_entry(self, parent: int, name: bytes) -> None:
+        """Expire a name that may not have changed."""
+        self._tell_entry(parent, name, self._flags)
+
+    def _tell_entry(self, parent: int, name: bytes, flags: int) -> None:
         if not self._directory_changes(parent):
             return
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
             self._leave_to_expire()
         elif self._dentries is None or self._dentries.remove(parent, name):
-            self.names.put((parent, name), self._inval_entries(parent, [name]))
+            self.names.put((parent, name), [inval_entry(self.nodeid(parent), name, flags)])
 
     def expire_directory(self, ino: int) -> None:
         if self._directory_changes(ino):
@@ -303,7 +311,11 @@ class KernelNotifier:
             return self.pages.dropped(nodeid)
         key = (nodeid, offset, length)
         self._ranges.put(key, inval_range(*key))
-        return self._ranges.dropped(key)
+        dropped = self._ranges.dropped(key)
+        if nodeid in self.ends.old_sizes:  # this overtakes READs too, which only a later drop of all pages shows
+            self._ranges.wait_until_begun(key, even_if_queued=True)
+            self.pages.put(nodeid, inval_inode(nodeid, data=True))
+        return dropped
 
     def close(self) -> None:
         """Stop the threads. A thread that is blocked in the kernel stays, with its descriptor, until the mount ends."""

@@ -23,16 +23,16 @@ _CLOSE: Final[dict[int, Callable[[Port, int, Any], None]]] = {
 
 
 def _named(port: Port, ino: int, r: codec.Named | codec.Create | codec.Mkdir) -> None:
-    port.notifier.invalidate_entry(ino, r.name)
+    port.notifier.expire_entry(ino, r.name)
 
 
 def _renamed(port: Port, ino: int, r: codec.Rename) -> None:
-    port.notifier.invalidate_entry(ino, r.name)
-    port.notifier.invalidate_entry(port.ino(r.newdir), r.newname)
+    port.notifier.expire_entry(ino, r.name)
+    port.notifier.expire_entry(port.ino(r.newdir), r.newname)
 
 
 def _linked(port: Port, ino: int, r: codec.Link) -> None:
-    port.notifier.invalidate_entry(ino, r.name)
+    port.notifier.expire_entry(ino, r.name)
     port.notifier.invalidate_inode(port.ino(r.oldnodeid), data=False)
 
 

@@ -123,7 +123,7 @@ class KernelCache(Protocol):
         only a page that the write keeps locked is left."""
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """A name has changed: look it up again when it is used next, and drop the directory's cached listing."""
+        """A name has changed: drop it, which detaches the mounts on it, and drop the directory's cached listing."""
 
     def expire_directory(self, ino: int) -> None:
         """The same for all names of a directory. Mounts on those that still exist stay."""

@@ -285,7 +285,7 @@ async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed
     closed: list[tuple[int, int]] = []
     monkeypatch.setattr(kernel.toy, "release", lambda ino, fh: closed.append((ino, fh)))
     forgotten: list[tuple[int, bytes]] = []
-    monkeypatch.setattr(KernelNotifier, "invalidate_entry", lambda _, parent, name: forgotten.append((parent, name)))
+    monkeypatch.setattr(KernelNotifier, "expire_entry", lambda _, parent, name: forgotten.append((parent, name)))
     gate.set_result((kernel.toy.getattr(ROOT, None), Opened(7)))
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
     assert closed == [(ROOT, 7)]

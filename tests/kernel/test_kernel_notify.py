@@ -70,7 +70,7 @@ def test_queued_notifications_are_sent_once(listener: Listener) -> None:
         notifier.invalidate_entry(5000, b"a")
     notifier.start(expires_names=True)
     assert set(listener.messages(4)) == {
-        notify.inval_entry(1, b"a", 1),
+        notify.inval_entry(1, b"a", 0),
         notify.inval_inode(9, data=True),
         notify.inval_inode(10, data=True),
         notify.inval_inode(1, data=True),
@@ -95,6 +95,22 @@ def test_an_older_kernel_gets_no_expire_flag(listener: Listener) -> None:
     listener.notifier.start(expires_names=False)
     listener.notifier.invalidate_entry(9, b"a")
     assert notify.inval_entry(9, b"a", 0) in listener.messages(2)
+
+
+def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener) -> None:
+    """A caller that woke up after the expiry gave a renamed file's old name a new lifetime."""
+    listener.notifier.start(expires_names=True)
+    listener.notifier.invalidate_entry(9, b"a")
+    listener.notifier.expire_entry(77, b"a")
+    assert {notify.inval_entry(9, b"a", 0), notify.inval_entry(1, b"a", 1)} < set(listener.messages(4))
+
+
+def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: Listener) -> None:
+    """A READ that began between a quick drop and the invalidation looked safe, and its program got zeros."""
+    listener.notifier.start(expires_names=True)
+    for _ in range(100):
+        listener.notifier.invalidate_inode(10, data=False, old_size=1)
+        assert listener.messages(2) == [notify.inval_inode(10, data=False), notify.inval_inode(10, data=True)]
 
 
 def test_names_are_expired_one_by_one(listener: Listener) -> None:

@@ -38,7 +38,7 @@ def stop(directory: Path) -> list[str]:
     for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
         if pid not in own:
             unmount_and_store(mountpoint)
-            ended.append(f"the mount on {mountpoint}")
+        ended.append(f"the mount on {mountpoint}")
     if supervisor is not None:
         end([supervisor])
         ended.append("keelfs up and what it has started")

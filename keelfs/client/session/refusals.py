@@ -36,6 +36,7 @@ def refusal(url: VolumeUrl, end: StreamEnd, why: str, *, has_credentials: bool) 
     message = f"Cannot attach to {url}: {why}."
     if end is StreamEnd.NO_DIRECTORY and (b"@" in url.subdir or b".snapshots/" in url.subdir):
         message += " Check the path and the snapshot's name; `keelfs snapshot list` shows the snapshots of a directory."
+        message += " Those of backups cannot be mounted; restore the backup instead."
     elif end is not StreamEnd.DENIED or has_credentials:  # without credentials, there are none to check
         message += " " + _WHAT_NEXT.get(end, _WHAT_NEXT[StreamEnd.LOST]).format(url=url)
     return ClientError(message.rstrip(), exit_code=_EXIT.get(end, 1), errno=_ERRNO.get(end, 0))

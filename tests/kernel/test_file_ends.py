@@ -1,0 +1,44 @@
+"""The order in which the driver answers the READs of several programs, after another mount has shortened their file."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from keelfs.fuseclient.kernel import file_ends
+from keelfs.fuseclient.kernel.file_ends import FileEnds
+from tests.waiting import until
+
+NODE, PAGE = 7, 4096
+LOW, HIGH, LATE = 10 * PAGE, 20 * PAGE, 5 * PAGE  # all beyond the real end. Each is also the pid of its reader
+
+
+async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The kernel ignored the lower end if it got the higher one first, and that reader saw zeros."""
+    busy, pages = {LOW, HIGH}, Mock()
+    monkeypatch.setattr(file_ends, "is_busy", busy.__contains__)
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    ends = FileEnds(pages, Mock())
+    ends.changed(NODE, 100 * PAGE)
+
+    async def verdict(offset: int) -> bool:
+        while not isinstance(found := ends.may_answer(NODE, offset, PAGE, 0, offset), bool):
+            await found
+        return found
+
+    assert [await verdict(HIGH), await verdict(LOW)] == [False, False]  # the read-aheads
+    high = asyncio.create_task(verdict(HIGH))
+    await asyncio.sleep(0)
+    assert await verdict(LOW)
+    late = asyncio.create_task(verdict(LATE))
+    for _ in range(3):
+        await ends.may_answer(NODE, HIGH, PAGE, 0, HIGH)
+    assert (high.done(), late.done(), pages.resume.called) == (False, False, False)
+    busy.clear()
+    assert await high
+    assert not await late, "the first answer may have overtaken it, so it needs another round"
+    assert await verdict(LATE)
+    await until(lambda: not ends.is_deferred(NODE))
+    assert pages.resume.call_count == 2
