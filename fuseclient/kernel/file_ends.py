@@ -2,8 +2,8 @@
 
 No notification sets a size. A program that reads below the old size causes only a READ, and the kernel takes a short answer for
 the end of the file. But it ignores that end if the inode was invalidated, or got new attributes, since the request began. It
-then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c).
-The end in one short answer also makes the kernel ignore those in all READs that are under way.
+then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has taken the end from one
+short answer, it also ignores those of all other READs that are under way.
 
 A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
 therefore trusts no short READ, and begins a *round*. For that time it defers the file's invalidations, their acknowledgements
@@ -46,6 +46,14 @@ class _Round:
     caller: int = 0  # of that READ
     is_learnt: bool = False  # the kernel has processed that answer
 
+    def receive(self, offset: int, pid: int) -> bool:
+        """Stop awaiting or holding a READ. Returns whether it is a repetition."""
+        self.held.pop(offset, None)
+        repeated = {caller for refused, caller in self.refused if offset in refused}
+        if repeated:
+            self.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
+        return bool(repeated)
+
 
 class FileEnds:
     """For the files of one mount, by node id. `drop` returns the notification that drops a file's pages."""
@@ -73,8 +81,8 @@ class FileEnds:
         """Decide on a buffered READ of `size` bytes that has found `length`. The caller must send the answer, or EINTR, before
         it returns to the event loop. If the result is a future, the caller must ask again when that is done."""
         end, old_size, is_dropping = offset + length, self.old_sizes.get(nodeid, 0), self._pages.has(nodeid)
-        if (current := self._rounds.get(nodeid)) is not None:
-            current.held.pop(offset, None)
+        current = self._rounds.get(nodeid)
+        is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
             return True
         has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
@@ -83,9 +91,6 @@ class FileEnds:
                 self.old_sizes.pop(nodeid, None)
             return True
         current = current or self._begin_round(nodeid)
-        repeated = {caller for refused, caller in current.refused if offset in refused}
-        if is_repetition := bool(repeated):
-            current.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
         if current.end is not None:
             if current.is_learnt and end >= current.end:
                 return True
@@ -116,7 +121,7 @@ class FileEnds:
         looked, current.looked = current.looked, loop.create_future()
         looked.set_result(None)
         if current.end is None:
-            is_over = is_overdue and not (current.awaited and current.held)
+            is_over = not (current.awaited and current.held) if is_overdue else not (current.awaited or current.held)
             if is_overdue:  # nobody has waited for those read-aheads
                 current.awaited.clear()
                 current.until_s = monotonic() + DEFER_S

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,6 +14,8 @@ import pytest
 
 import keelfs
 from keelfs.base import eager
+from keelfs.fuseclient.kernel.nodes import NodeTable
+from keelfs.fuseclient.kernel.notify import KernelNotifier
 
 NEED_A_TASK = ("current_task", "timeout", "timeout_at", "wait_for", "TaskGroup")
 RUN_OPERATIONS = ("api", "base", "client", "fsspec", "fuseclient", "objects", "protocol")
@@ -104,11 +107,13 @@ def test_a_use_of_the_task_is_found_under_any_name(tmp_path: Path) -> None:
     assert len(_uses_of_the_task(tmp_path)) == 2
 
 
-async def test_a_direct_append_may_wait_for_pyfuse3s_notifications_before_it_has_a_task() -> None:
-    pytest.importorskip("pyfuse3")
-    from keelfs.fuseclient.pyfuse3_driver import Notifications
-
-    with contextlib.closing(Notifications(Mock())) as kernel:
+async def test_a_direct_append_may_wait_for_notifications_before_it_has_a_task() -> None:
+    written = threading.Event()
+    with contextlib.closing(KernelNotifier(Mock(send=lambda message: written.wait()), NodeTable(1), None)) as kernel:
+        kernel.start(expires_names=True)
+        kernel.invalidate_entry(1, b"name")
         started: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
         asyncio.get_running_loop().call_soon(lambda: started.put_nowait(eager.start(kernel.cleared([1]))))
-        await (await asyncio.wait_for(started.get(), 10))
+        waiting = await asyncio.wait_for(started.get(), 10)
+        written.set()
+        await waiting
