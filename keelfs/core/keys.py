@@ -98,7 +98,7 @@ TABLE: Final = (
         SESSION_ACKED,
         "what a session has acknowledged",
         "session u64",
-        "acked seq u64, volume u32, dormant u32, last seq of its journal u64, last version of its journal that was not late u64",
+        "acked seq u64, volume u32, dormant u32, last seq of its journal u64, its last version that was not late u64",
     ),
     Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
     Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),
