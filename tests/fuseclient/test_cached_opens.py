@@ -215,7 +215,7 @@ def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
     end_first, end_second = files.presume(7, {1}), files.presume(7, {1})
     end_second()
     assert files.may_be_open(1, 7)
-    files.replace(1, set())
+    files.attach(1, set())
     assert not files.may_be_open(1, 7)
     end_third = files.presume(7, {1})
     end_first()
