@@ -134,6 +134,7 @@ class Run:
         }
         if action == "their rename" and ino == self.ino_of(*places[1]):
             return
+        self.meta.router.journal.batcher.seal()  # a recall would wait for that
         with contextlib.suppress(FsError):
             self.meta.foreign(**requests[action])
 
@@ -142,6 +143,7 @@ class Run:
         self.meta.deliver()
         while self.calls:
             await self.calls.pop()
+        self.meta.router.journal.batcher.seal()  # as its timer would
         await self.fs.cache.settled()
 
     async def check(self) -> None:

@@ -17,7 +17,7 @@ from keelfs.fuseclient import storing_status
 
 def client(settled: asyncio.Future[None] | None = None, dirty: int = 0) -> Any:
     data = Mock(store=AsyncMock(return_value=0), unsaved=lambda: (bool(dirty), dirty))
-    files = Mock(cache=Mock(data=data, files={}, handles=Mock(dirs={})), has_lost=False)
+    files = Mock(cache=Mock(data=data, files={}, handles=Mock(dirs={}), in_effect=lambda inodes: None), has_lost=False)
     return Mock(meta=Mock(connected=True, settled=lambda: settled), files=files, close=lambda: settled, has_ended=False)
 
 

@@ -23,6 +23,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
+from keelfs.core.entry import Reap
 from keelfs.csi.controller.service import Controller
 from keelfs.csi.meta import setup
 from keelfs.csi.serving import serving
@@ -92,6 +93,7 @@ async def test_commands_cover_all_groups(cluster: Groups) -> None:
     assert "RAFT GROUPS" in (await run(cluster, "top", server, "--once")).stdout
     assert [one["volume"] for one in (await told(cluster, "top", f"keel://{server}/two"))["mounts"]] == ["two"]
     assert top["at_leader"][0]["p99_s"] > 0
+    await cluster.sites[2].apply(Reap((), 1))  # so that the two logs differ in length
     stats = await cluster.admin(lambda client: [client.changelog_stat(name).last for name in ("one", "two")])
     assert stats == [site.server.resources.replicator.status().index_applied for site in cluster.sites.values()]
     assert stats[0] != stats[1]
