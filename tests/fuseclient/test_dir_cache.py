@@ -167,3 +167,12 @@ def test_local_writes_show() -> None:
 def test_a_hole_that_was_not_stored_yet_takes_no_blocks() -> None:
     seen = with_local_writes(attr(7, size=0), 1 << 40, 1, 1, kill_priv=False, written=4096).fields
     assert (seen.size, seen.blocks) == (1 << 40, 8)
+
+
+def test_a_late_answer_from_the_same_log_entry_does_not_undo_a_commit() -> None:
+    """`utime` and the commit beside it had one version. The answer to `utime` came last, and the file showed the size 0."""
+    cache, committed = AttrCache(), attr(5, version=9, size=11_372)
+    dated = Attr(ATTR.pack(5, 0, 0, 0, 0, 0, 0, 0, 0, stat.S_IFREG | 0o644, 1, 0, 0, 0, 4096, 0, 0, 0, 9, 8, 0, 0))
+    assert (dated.version, dated.data_version) == (9, 8)
+    for answer in (committed, dated):
+        assert cache.put(5, answer, cache.tick) is committed

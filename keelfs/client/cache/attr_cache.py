@@ -57,7 +57,9 @@ class AttrCache:
                 self.drop(ino)  # the answer may be to this mount's own change, for which no invalidation comes
             return attr
         if known is not None:
-            ahead = known.version - attr.version
+            # The changes of one log entry have one version. A commit's answer can overtake that of an earlier change there,
+            # which waits for other mounts.
+            ahead = known.version - attr.version or known.data_version - attr.data_version
             if ahead > 0:
                 return known
             if not ahead:
