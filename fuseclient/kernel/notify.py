@@ -14,7 +14,7 @@ the end of the file would get these instead of what another mount has appended. 
 are dropped (`dropped`; the cases are in AFTER_PAGES in routes.py). If that takes too long, the attributes are sent in a way
 that the kernel does not cache them (`overtake`).
 
-Names are expired one by one, and never dropped all at once, because that would detach the mounts on them (dentries.py). Where
+Only a name that has changed is dropped, because that detaches the mounts on it. Others are expired (dentries.py). Where
 the kernel cannot be told, or is blocked, the acknowledgement waits until the names have expired by themselves.
 
 Each inode or name is queued once, so what the kernel holds bounds the queues.
@@ -251,13 +251,10 @@ class KernelNotifier:
         """Expire the names of a directory, most of which still exist."""
         names = () if self._dentries is None else self._dentries.cached_names(directory)
         if names is not None and self._flags:
-            self.names.put(directory, self._inval_entries(directory, names))
+            # The thread encodes the messages as it writes them.
+            self.names.put(directory, (inval_entry(self.nodeid(directory), name, self._flags) for name in names))
         elif names is not None:
             self._leave_to_expire()
-
-    def _inval_entries(self, directory: int, names: Iterable[bytes]) -> Iterable[bytes]:
-        """The messages, which the thread encodes as it writes them."""
-        return (inval_entry(self.nodeid(directory), name, self._flags) for name in names)
 
     def _leave_to_expire(self) -> None:
         self._expired_s = time.monotonic() + CACHED_S

@@ -19,6 +19,7 @@ from keelfs.client.session.meta_client import LeaseRouter, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.footprint import NOTHING_SEEN
 from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSession
 from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
@@ -93,7 +94,9 @@ class RecordedSession(Session):
             self._records.lose_locks()
         inherited = self._records.writes.inherited
         self._unrecorded = inherited.keys() - self._records.conditions.keys()
-        super().make_conditional({ino: max(inherited[ino].version() >> VERSION_SHIFT, 1) for ino in self._unrecorded})
+        super().make_conditional(
+            {ino: max(inherited[ino].version() >> VERSION_SHIFT, NOTHING_SEEN) for ino in self._unrecorded}
+        )
         super().expire(error)
 
     def make_conditional(self, conditions: dict[int, int]) -> None:

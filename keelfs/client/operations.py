@@ -126,7 +126,7 @@ class KernelCache(Protocol):
         """A name has changed: drop it, which detaches the mounts on it, and drop the directory's cached listing."""
 
     def expire_directory(self, ino: int) -> None:
-        """The same for all names of a directory. Mounts on those that still exist stay."""
+        """Look the names of a directory up again when they are used next, and drop its listing. Mounts on them stay."""
 
     def expire_names(self) -> None:
         """Look every name up again when it is used next, which also renews the attributes. Mounts stay as above."""

@@ -379,8 +379,7 @@ class FileIo:
         if file.unread:
             self._first_read(file)
         file.paged = True
-        found = file.data.read(offset, size)
-        return await found if isinstance(found, Awaitable) else found
+        return await result_of(file.data.read(offset, size))
 
     async def _current(self, ino: int, fh: int) -> OpenFile:
         """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
