@@ -43,14 +43,17 @@ REQUEST_MAX: Final = 1 << 40
 
 _LIMITING: Final = (ops.SetQuota, ops.SetVolume, ops.CreateVolume)
 
+Accounts = tuple[tuple[bytes, int], ...]
+
 
 @dataclass(eq=False, slots=True)
 class Pool:
-    """Room granted to one session. `accounts`: the keys of the accounts whose limits apply."""
+    """Room granted to one session. `accounts`: the keys of the accounts whose limits apply, each with the number of times that
+    it is charged for a byte."""
 
     number: int
     session: int
-    accounts: tuple[bytes, ...]
+    accounts: Accounts
     held: int = 0
     grants: int = 0
     asked_s: float | None = None  # when the session was asked to return unused room; None: not since it last did
@@ -80,7 +83,7 @@ class Reservations:
         self.owners_unlimited: set[int] = set()  # volumes that certainly have no limits for users or groups
         self.changes = 0  # counts changes of limits
         self._pools: dict[int, Pool] = {}
-        self._by_session: dict[int, dict[tuple[bytes, ...], Pool]] = {}
+        self._by_session: dict[int, dict[Accounts, Pool]] = {}
         self._by_account: dict[bytes, set[Pool]] = {}
         self._held: dict[bytes, int] = {}  # bytes held by all its pools
         self._leaving: dict[tuple[int, int], tuple[int, int]] = {}  # (session, seq) of a commit -> pool, bytes
@@ -122,8 +125,8 @@ class Reservations:
         bounds = quotas.byte_limits(self._txn, inode, self._clock_ns())
         if not bounds:
             return 0, 0
-        pool = self._pool(session, tuple(sorted(bounds)))
-        free = {key: left - self._held.get(key, 0) for key, left in bounds.items()}
+        pool = self._pool(session, tuple(sorted((key, bound.times) for key, bound in bounds.items())))
+        free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
         least = charged(min(least, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
         room = free[tightest]
@@ -166,7 +169,7 @@ class Reservations:
         for pool in self._by_session.pop(session, {}).values():
             self._change(pool, -pool.held)
             del self._pools[pool.number]
-            for key in pool.accounts:
+            for key, _ in pool.accounts:
                 self._by_account[key].discard(pool)
                 if not self._by_account[key]:
                     del self._by_account[key]
@@ -221,20 +224,20 @@ class Reservations:
         room = quotas.room_of_volume(self._txn, volume)
         return room.bytes is not None or (inodes and room.inodes is not None)
 
-    def _pool(self, session: int, accounts: tuple[bytes, ...]) -> Pool:
+    def _pool(self, session: int, accounts: Accounts) -> Pool:
         mine = self._by_session.setdefault(session, {})
         pool = mine.get(accounts)
         if pool is None:
             pool = mine[accounts] = self._pools[self._next] = Pool(self._next, session, accounts)
             self._next += 1
-            for key in accounts:
+            for key, _ in accounts:
                 self._by_account.setdefault(key, set()).add(pool)
         return pool
 
     def _change(self, pool: Pool, size: int) -> None:
         pool.held += size
-        for key in pool.accounts:
-            held = self._held.get(key, 0) + size
+        for key, times in pool.accounts:
+            held = self._held.get(key, 0) + times * size
             if held:
                 self._held[key] = held
             else:

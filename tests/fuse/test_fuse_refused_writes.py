@@ -16,7 +16,6 @@ import pytest
 
 from tests.cluster import Cluster, keelfs
 from tests.fuse.inode_flags import IMMUTABLE, set_flags
-from tests.waiting import wait_for
 
 OLD = b"a" * 6000
 
@@ -52,6 +51,17 @@ def test_a_write_that_a_quota_refuses_or_cuts_short(path: Path, offset: int) -> 
     assert path.read_bytes() == wanted
 
 
+def test_a_write_to_a_file_with_names_in_two_directories_below_one_quota(path: Path) -> None:
+    """The quota counts the file twice, so only half of the free room fits. `write` must know that, not only `close`."""
+    (path.parent / "below").mkdir()
+    os.link(path, path.parent / "below/file")
+    keelfs("quota", "set", path.parent, "--bytes", "96KiB")
+    with open(path, "r+b", buffering=0) as file:
+        count = file.write(b"b" * 100_000)
+    assert 0 < count <= 48 << 10
+    assert path.read_bytes() == b"b" * count + OLD[count:]
+
+
 def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
     with cached(path) as (fd, mapped):
         set_flags(path, IMMUTABLE)
@@ -63,17 +73,21 @@ def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
             set_flags(path, 0)
 
 
-def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path) -> None:
-    """The write itself succeeds. The mount discards it at the last close, and the kernel must not keep it for the next open."""
+@pytest.mark.parametrize("has_reader", [False, True])
+def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path, has_reader: bool) -> None:
+    """The write itself succeeds. The mount discards it at the writer's close, and the kernel must not keep it."""
     mine = cluster.mount("refused", "-o", "dirsync") / path.relative_to(cluster.mountpoint)
     assert mine.read_bytes() == OLD
-    fd = os.open(mine, os.O_WRONLY)
-    os.write(fd, b"b" * 9000)
-    set_flags(path, IMMUTABLE)
     try:
-        with pytest.raises(PermissionError):
-            os.close(fd)
-        wait_for(lambda: mine.read_bytes() == OLD, "the file's real bytes")
+        with open(mine, "rb", buffering=0) if has_reader else contextlib.nullcontext() as reader:
+            fd = os.open(mine, os.O_WRONLY)
+            os.write(fd, b"b" * 9000)
+            set_flags(path, IMMUTABLE)
+            with pytest.raises(PermissionError):
+                os.close(fd)
+            assert mine.stat().st_size == len(OLD)
+            assert mine.read_bytes() == OLD
+            assert reader is None or reader.read() == OLD
     finally:
         set_flags(path, 0)
-        cluster.kill_mount("refused")
+        cluster.unmount("refused")

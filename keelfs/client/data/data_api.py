@@ -101,6 +101,9 @@ class FileData(Protocol):
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
         because others may have used the file since. It stays readable until `close`; every flush fails."""
 
+    def discard(self) -> Awaitable[None]:
+        """Wait for the commit under way, then discard all dirty data. The caller keeps writers away."""
+
     def close(self) -> Awaitable[None] | None:
         """Close the file, and discard data that is still dirty. None: there is nothing to wait for."""
 

@@ -7,6 +7,7 @@
   the second attempt.
 - Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
   reports errors. `release` never waits: remaining dirty data is stored in the background.
+- Data that the service refuses is discarded when no handle is left that could try again, even if readers keep the file open.
 - Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
   file then survives the mount. The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
@@ -28,7 +29,7 @@ from typing import Final
 
 from keelfs.base.bounded import Recent
 from keelfs.base.buffers import Buffer
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, Refusal
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import (
     Attr,
@@ -280,24 +281,41 @@ class FileIo:
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
         if handle is not None:
+            handle.file.readers -= not handle.writable
             self.closed(handle.file)
 
     def closed(self, file: OpenFile) -> None:
         """Give up one of the file's `opens`."""
         file.opens -= 1
-        if file.opens:
+        if file.opens > file.readers:
             return
         if file.busy or (file.dirty and not file.gone):
-            self._cache.run_in_background(self._store_in_background(file), f"storing the written data of inode {file.ino}")
-        else:
+            self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
+        elif not file.opens:
             self._drop(file)
 
-    async def _store_in_background(self, file: OpenFile) -> None:
+    async def _store_remaining(self, file: OpenFile) -> None:
+        """Store the data of a file that has no writer any more. Data whose refusal a program has seen gets no further attempt:
+        the program's next open must not show it."""
         try:
+            if file.refusal is not None and file.dirty:
+                raise file.refusal
             await self._flush(file)
+        except Refusal:
+            await self._discard(file)
+            raise
         finally:
             if not file.opens and self._files.get(file.ino) is file:
                 self._drop(file)
+
+    async def _discard(self, file: OpenFile) -> None:
+        """Discard refused data that readers would see. Without readers, `_drop` does that."""
+        async with file.exclusive:
+            if file.dirty and file.opens == file.readers > 0:
+                self._reservation.clean(file.ino)
+                self._cache.misplaced(file.ino)
+                await file.data.discard()
+                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
 
     def _drop(self, file: OpenFile) -> None:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
@@ -448,6 +466,7 @@ class FileIo:
         offset = _place(handle, offset)
         waiting = file.data.write(offset, data, kill_priv, append=handle.append)
         file.killing = file.killing or kill_priv
+        file.refusal = None
         return waiting
 
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
@@ -521,7 +540,11 @@ class FileIo:
         return self._publish_closed(file, handle)
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
-        await self._flush(file, handle)
+        try:
+            await self._flush(file, handle)
+        except Refusal as refusal:
+            file.refusal = refusal
+            raise
         if (waiting := self._closing(file, handle)) is not None:
             await waiting
 

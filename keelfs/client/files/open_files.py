@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
+from keelfs.base.errors import Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import Directory
 from keelfs.client.data.data_api import DataPath, FileData
@@ -37,6 +38,7 @@ class OpenFile:
     used: FileData | None = None  # `data`, once it exists
     first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
     opens: int = 0  # handles, and calls that are about to create one
+    readers: int = 0  # those of `opens` that are read-only handles
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
     paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
@@ -45,6 +47,7 @@ class OpenFile:
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
+    refusal: Refusal | None = None  # a close has reported it, and nothing was written since
     suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
@@ -139,6 +142,7 @@ class Handle:
         self.append, self.only_appends, self.sync, self.writable = _modes_of(flags)
         self.losses = file.losses
         self.fenced = False
+        file.readers += not self.writable
 
 
 @dataclass(slots=True, eq=False)

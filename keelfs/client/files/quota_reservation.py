@@ -32,7 +32,7 @@ from keelfs.protos import meta_pb2 as pb
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import MetaApi
 
-    Place = tuple[int, int, int]
+    Place = tuple[int, int, int, int]
 
 UNIT: Final = 4096
 STEP_MIN: Final = 1 << 20
@@ -190,12 +190,12 @@ class QuotaReservation:
         return known[0] if known is not None and known[1] > self._now() else None
 
     def _place(self, attr: Attr) -> Place:
-        """A key for files under the same limits. A file with several names has a key of its own."""
+        """A key for files under the same limits. A file with several names has a key of its own, which changes with their number."""
         fields = attr.fields
         directory = parent_of(attr) or -fields.ino
         while (above := self._made.get(directory)) is not None:
             directory = above
-        return (directory, fields.uid, fields.gid)
+        return (directory, fields.uid, fields.gid, fields.nlink)
 
     def _cover(self, file: OpenFile, pool: Pool) -> Cover:
         attr, tail = self.attr_of(file.ino), 0

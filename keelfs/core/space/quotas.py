@@ -4,6 +4,8 @@ changes.
 
 from __future__ import annotations
 
+import functools
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -174,14 +176,31 @@ def _tighter(one: Gauge, other: Gauge) -> Gauge:
     return other if other.total and (not one.total or other.left < one.left) else one
 
 
-def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, int]:
-    """The accounts that currently limit the bytes of a file, by key, with the headroom of each."""
+class ByteLimit(NamedTuple):
+    """`left`: the headroom of an account. `times`: how often it is charged for each byte of one file."""
+
+    left: int
+    times: int
+
+
+def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimit]:
+    """The accounts that currently limit the bytes of a file, by key. A directory is charged once for each directory at or
+    below it that has a name of the file."""
     found: dict[bytes, int | None] = {keys.ledger(inode.volume): room_of_volume(txn, inode.volume).bytes}
     for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
         found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
-    for number, account in limits_above(txn, parents_of(txn, inode)):
-        found[keys.tree(number)] = room(with_orphans(txn, number, account), now_ns).bytes
-    return {key: left for key, left in found.items() if left is not None}
+    limits = {key: ByteLimit(left, 1) for key, left in found.items() if left is not None}
+    account_of = functools.cache(functools.partial(of_directory, txn))
+    times: Counter[int] = Counter()
+    # A chain ends below a directory of an earlier one, so the reverse order visits each directory after all below it.
+    chains = list(ancestors.climb(parents_of(txn, inode), lambda number: account_of(number).parent))
+    times.update(start for start, _ in chains)
+    for number in (number for _, chain in reversed(chains) for number in chain):
+        account = account_of(number)
+        times[account.parent] += times[number]
+        if account.limits is not None and (left := room(with_orphans(txn, number, account), now_ns).bytes) is not None:
+            limits[keys.tree(number)] = ByteLimit(left, times[number])
+    return limits
 
 
 def _least(one: int | None, other: int | None) -> int | None:
