@@ -139,17 +139,11 @@ class Adapter(pyfuse3.Operations):
         if (dropped := self.notifications.dropped(ino)) is not None:
             await asyncio.wait([dropped])
 
-    def _ino(self, inode: int) -> int:
-        return self._operations.root if inode == pyfuse3.ROOT_INODE else inode
-
-    def nodeid(self, ino: int) -> int:
-        return int(pyfuse3.ROOT_INODE) if ino == self._operations.root else ino
-
     def _attributes(self, attr: Attr) -> Any:
         self.notifications.overtake(attr.ino)
         f = attr.fields
         made = pyfuse3.EntryAttributes()
-        made.st_ino = self.nodeid(f.ino)
+        made.st_ino = self.nodes.nodeid(f.ino)
         made.st_mode, made.st_nlink, made.st_uid, made.st_gid, made.st_rdev = f.mode, f.nlink, f.uid, f.gid, f.rdev
         made.st_size, made.st_blocks, made.st_blksize = f.size, f.blocks, f.blksize
         made.st_atime_ns = f.atime_s * _NS + f.atime_nsec
@@ -181,7 +175,7 @@ class Adapter(pyfuse3.Operations):
     # --- names
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> Any:
-        attr = await self._ask("lookup", self._ino(parent_inode), name, _caller(ctx))
+        attr = await self._ask("lookup", self.nodes.ino(parent_inode), name, _caller(ctx))
         if attr is None:
             raise pyfuse3.FUSEError(errno.ENOENT)
         await self._dropped(attr.ino)
@@ -194,43 +188,43 @@ class Adapter(pyfuse3.Operations):
             self._operations.forget(gone)
 
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
-        attr, file = await self._ask("create", self._ino(parent_inode), name, mode, 0, flags, _caller(ctx))
+        attr, file = await self._ask("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
         await self._dropped(attr.ino)
         return self._file(attr.ino, file), self._entry(attr)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
-        return self._entry(await self._ask("mkdir", self._ino(parent_inode), name, mode, 0, _caller(ctx)))
+        return self._entry(await self._ask("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
 
     async def mknod(self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: Any) -> Any:
-        return self._entry(await self._ask("mknod", self._ino(parent_inode), name, mode, 0, rdev, _caller(ctx)))
+        return self._entry(await self._ask("mknod", self.nodes.ino(parent_inode), name, mode, 0, rdev, _caller(ctx)))
 
     async def symlink(self, parent_inode: int, name: bytes, target: bytes, ctx: Any) -> Any:
-        return self._entry(await self._ask("symlink", self._ino(parent_inode), name, target, _caller(ctx)))
+        return self._entry(await self._ask("symlink", self.nodes.ino(parent_inode), name, target, _caller(ctx)))
 
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: Any) -> Any:
-        attr = await self._ask("link", self._ino(inode), self._ino(new_parent_inode), new_name, _caller(ctx))
+        attr = await self._ask("link", self.nodes.ino(inode), self.nodes.ino(new_parent_inode), new_name, _caller(ctx))
         await self._dropped(attr.ino)
         return self._entry(attr)
 
     async def unlink(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("unlink", self._ino(parent_inode), name, _caller(ctx))
+        await self._ask("unlink", self.nodes.ino(parent_inode), name, _caller(ctx))
 
     async def rmdir(self, parent_inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("rmdir", self._ino(parent_inode), name, _caller(ctx))
+        await self._ask("rmdir", self.nodes.ino(parent_inode), name, _caller(ctx))
 
     async def rename(
         self, parent_inode_old: int, name_old: bytes, parent_inode_new: int, name_new: bytes, flags: int, ctx: Any
     ) -> None:
-        old, new = self._ino(parent_inode_old), self._ino(parent_inode_new)
+        old, new = self.nodes.ino(parent_inode_old), self.nodes.ino(parent_inode_new)
         await self._ask("rename", old, name_old, new, name_new, flags, _caller(ctx))
 
     async def readlink(self, inode: int, ctx: Any) -> Any:
-        return await self._ask("readlink", self._ino(inode))
+        return await self._ask("readlink", self.nodes.ino(inode))
 
     # --- attributes
 
     async def getattr(self, inode: int, ctx: Any) -> Any:
-        attr = await self._ask("getattr", self._ino(inode), None)
+        attr = await self._ask("getattr", self.nodes.ino(inode), None)
         await self._dropped(attr.ino)
         return self._attributes(attr)
 
@@ -246,14 +240,14 @@ class Adapter(pyfuse3.Operations):
             ctime_ns=attr.st_ctime_ns,
         )
         handle = None if fh is None else self._handle(fh).fh
-        made = await self._ask("setattr", self._ino(inode), changes, handle, _caller(ctx))
+        made = await self._ask("setattr", self.nodes.ino(inode), changes, handle, _caller(ctx))
         if not fields.update_size:  # see fuseclient/kernel/routes.py for the reason
             await self._dropped(made.ino)
         return self._attributes(made)
 
     async def access(self, inode: int, mode: int, ctx: Any) -> bool:
         try:
-            await self._ask("access", self._ino(inode), mode, _caller(ctx))
+            await self._ask("access", self.nodes.ino(inode), mode, _caller(ctx))
         except pyfuse3.FUSEError as refusal:
             if refusal.errno == errno.EACCES:
                 return False
@@ -261,20 +255,20 @@ class Adapter(pyfuse3.Operations):
         return True
 
     async def getxattr(self, inode: int, name: bytes, ctx: Any) -> Any:
-        return await self._ask("getxattr", self._ino(inode), name, _caller(ctx))
+        return await self._ask("getxattr", self.nodes.ino(inode), name, _caller(ctx))
 
     async def listxattr(self, inode: int, ctx: Any) -> list[bytes]:
-        names: bytes = await self._ask("listxattr", self._ino(inode), _caller(ctx))
+        names: bytes = await self._ask("listxattr", self.nodes.ino(inode), _caller(ctx))
         return names.split(b"\0")[:-1]
 
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: Any) -> None:
-        ino, caller = self._ino(inode), _caller(ctx)
+        ino, caller = self.nodes.ino(inode), _caller(ctx)
         # The kernel says whether the setgid bit must go (SETXATTR_ACL_KILL_SGID), but libfuse does not pass that on.
         kill_sgid = name == ACCESS and not keeps_setgid(await self._ask("getattr", ino, None), caller)
         await self._ask("setxattr", ino, name, value, 0, caller, kill_sgid=kill_sgid)
 
     async def removexattr(self, inode: int, name: bytes, ctx: Any) -> None:
-        await self._ask("removexattr", self._ino(inode), name, _caller(ctx))
+        await self._ask("removexattr", self.nodes.ino(inode), name, _caller(ctx))
 
     async def statfs(self, ctx: Any) -> Any:
         s = await self._ask("statfs", self._operations.root)
@@ -292,7 +286,7 @@ class Adapter(pyfuse3.Operations):
         return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
 
     async def open(self, inode: int, flags: int, ctx: Any) -> Any:
-        ino = self._ino(inode)
+        ino = self.nodes.ino(inode)
         file = await self._ask("open", ino, flags, _caller(ctx))
         await self._dropped(ino)
         return self._file(ino, file)
@@ -330,7 +324,7 @@ class Adapter(pyfuse3.Operations):
     # --- directories
 
     async def opendir(self, inode: int, ctx: Any) -> int:
-        ino = self._ino(inode)
+        ino = self.nodes.ino(inode)
         opened = await self._ask("opendir", ino, _caller(ctx))
         return self._open(ino, opened.fh)
 
@@ -343,7 +337,7 @@ class Adapter(pyfuse3.Operations):
                 attributes = self._attributes(item.attr)
             elif dots:
                 attributes = pyfuse3.EntryAttributes()
-                attributes.st_ino, attributes.st_mode = self.nodeid(item.ino), stat.S_IFDIR
+                attributes.st_ino, attributes.st_mode = self.nodes.nodeid(item.ino), stat.S_IFDIR
             else:
                 attributes = self._attributes(await self._ask("getattr", item.ino, None))
             if not pyfuse3.readdir_reply(token, item.name, attributes, item.cookie):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from keelfs.fuseclient.kernel.protocol import ROOT_ID
+
 
 class NodeTable:
     __slots__ = ("_counts", "root")
@@ -25,6 +27,14 @@ class NodeTable:
 
     def __contains__(self, ino: int) -> bool:
         return ino in self._counts or ino == self.root
+
+    def ino(self, nodeid: int) -> int:
+        """The inode that the kernel means. Its numbers are the file system's own, except for the root's."""
+        return self.root if nodeid == ROOT_ID else nodeid
+
+    def nodeid(self, ino: int) -> int:
+        """The kernel's number for an inode."""
+        return ROOT_ID if ino == self.root else ino
 
     def add(self, ino: int) -> None:
         if ino != self.root:

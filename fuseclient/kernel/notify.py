@@ -184,14 +184,11 @@ class KernelNotifier:
         self._ranges.start()
         self.names.start()
 
-    def nodeid(self, ino: int) -> int:
-        return p.ROOT_ID if ino == self._nodes.root else ino
-
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         self.invalidated.mark(ino)
         if ino not in self._nodes:
             return
-        nodeid = self.nodeid(ino)
+        nodeid = self._nodes.nodeid(ino)
         self.ends.changed(nodeid, old_size)
         self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
 
@@ -207,7 +204,7 @@ class KernelNotifier:
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
         """See KernelCache. The WRITE keeps its last page locked only if that page is incomplete, so nobody can read it."""
-        key = (self.nodeid(ino), offset, length)
+        key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
             self._ranges.put(key, inval_range(*key))
             self._ranges.wait_until_begun(key, even_if_queued=True)
@@ -227,7 +224,7 @@ class KernelNotifier:
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
             self._leave_to_expire()
         elif self._dentries is None or self._dentries.remove(parent, name):
-            self.names.put((parent, name), [inval_entry(self.nodeid(parent), name, flags)])
+            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, flags)])
 
     def expire_directory(self, ino: int) -> None:
         if self._directory_changes(ino):
@@ -244,7 +241,7 @@ class KernelNotifier:
             self._dentries.contend(ino)
         if ino not in self._nodes:
             return False
-        self.pages.put(self.nodeid(ino), inval_inode(self.nodeid(ino), data=True))
+        self.pages.put(self._nodes.nodeid(ino), inval_inode(self._nodes.nodeid(ino), data=True))
         return True
 
     def _expire_names(self, directory: int) -> None:
@@ -252,7 +249,7 @@ class KernelNotifier:
         names = () if self._dentries is None else self._dentries.cached_names(directory)
         if names is not None and self._flags:
             # The thread encodes the messages as it writes them.
-            self.names.put(directory, (inval_entry(self.nodeid(directory), name, self._flags) for name in names))
+            self.names.put(directory, (inval_entry(self._nodes.nodeid(directory), name, self._flags) for name in names))
         elif names is not None:
             self._leave_to_expire()
 
@@ -264,17 +261,17 @@ class KernelNotifier:
 
     def is_dropping(self, ino: int) -> bool:
         """Whether the kernel may still have old pages of the inode."""
-        return self.pages.has(self.nodeid(ino))
+        return self.pages.has(self._nodes.nodeid(ino))
 
     def overtake(self, ino: int) -> None:
         """Call this before sending attributes of an inode. The kernel must not cache them while it still has old pages. It
         ignores answers to requests that are older than an invalidation, so this sends an invalidation."""
         if self.is_dropping(ino):
-            self._forget_attributes(self.nodeid(ino))
+            self._forget_attributes(self._nodes.nodeid(ino))
 
     def dropped(self, ino: int) -> asyncio.Future[None] | None:
         """Completes when the kernel has dropped the inode's pages. None: it already has."""
-        return self.pages.dropped(self.nodeid(ino))
+        return self.pages.dropped(self._nodes.nodeid(ino))
 
     def settled(self) -> Awaitable[None] | None:
         """See KernelCache."""
@@ -301,7 +298,7 @@ class KernelNotifier:
             await asyncio.sleep(left_s)
         for ino, whole in pages.items():
             if not whole.done():
-                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self.nodeid(ino)))
+                await without_old_pages(whole, partial(self.blockers, ino), partial(self._drop_range, self._nodes.nodeid(ino)))
 
     def _drop_range(self, nodeid: int, offset: int, length: int) -> asyncio.Future[None] | None:
         if self.ends.is_deferred(nodeid):

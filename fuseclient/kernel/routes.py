@@ -124,12 +124,6 @@ class Port:
         self.programs.closed(fh)
         self.operations.locks.release(ino, fh)
 
-    def ino(self, nodeid: int) -> int:
-        return self.root if nodeid == p.ROOT_ID else nodeid
-
-    def nodeid(self, ino: int) -> int:
-        return p.ROOT_ID if ino == self.root else ino
-
 
 Call: TypeAlias = "Callable[[Port, int, Any, Caller], Any]"
 Encode: TypeAlias = "Callable[[Port, int, int, Any, Any], Reply]"
@@ -191,7 +185,7 @@ def _symlink(port: Port, ino: int, r: codec.Symlink, caller: Caller) -> Any:
 
 
 def _link(port: Port, ino: int, r: codec.Link, caller: Caller) -> Any:
-    return port.operations.names.link(port.ino(r.oldnodeid), ino, r.name, caller)
+    return port.operations.names.link(port.nodes.ino(r.oldnodeid), ino, r.name, caller)
 
 
 def _unlink(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
@@ -203,8 +197,8 @@ def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 
 
 def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
-    port.dentries.before_rename((ino, r.name), (port.ino(r.newdir), r.newname))
-    return port.operations.names.rename(ino, r.name, port.ino(r.newdir), r.newname, r.flags, caller)
+    port.dentries.before_rename((ino, r.name), (port.nodes.ino(r.newdir), r.newname))
+    return port.operations.names.rename(ino, r.name, port.nodes.ino(r.newdir), r.newname, r.flags, caller)
 
 
 def _readlink(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
@@ -345,7 +339,7 @@ def _fallocate(port: Port, ino: int, r: codec.Fallocate, caller: Caller) -> Any:
 
 
 def _copy_file_range(port: Port, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
-    target = port.ino(r.nodeid_out)
+    target = port.nodes.ino(r.nodeid_out)
     return port.operations.io.copy_range(ino, r.fh, r.offset, target, r.fh_out, r.offset_out, r.length, caller)
 
 
@@ -432,7 +426,7 @@ _NO_NAMES: Final = (b".", b"..", b"/")
 def _entry(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
-    return _naming(port, ino, r.name, attr).entry(unique, port.nodeid(attr.ino), attr)
+    return _naming(port, ino, r.name, attr).entry(unique, port.nodes.nodeid(attr.ino), attr)
 
 
 def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
@@ -457,7 +451,7 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
 
 def _created(port: Port, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
     attr, file = value
-    return _naming(port, ino, r.name, attr).created(unique, port.nodeid(attr.ino), attr, file)
+    return _naming(port, ino, r.name, attr).created(unique, port.nodes.nodeid(attr.ino), attr, file)
 
 
 def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
@@ -466,7 +460,7 @@ def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> 
 
 
 def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
-    port.dentries.renamed((ino, r.name), (port.ino(r.newdir), r.newname), exchanged=bool(r.flags & RENAME_EXCHANGE))
+    port.dentries.renamed((ino, r.name), (port.nodes.ino(r.newdir), r.newname), exchanged=bool(r.flags & RENAME_EXCHANGE))
     return replies.done(unique)
 
 

@@ -28,12 +28,12 @@ def _named(port: Port, ino: int, r: codec.Named | codec.Create | codec.Mkdir) ->
 
 def _renamed(port: Port, ino: int, r: codec.Rename) -> None:
     port.notifier.expire_entry(ino, r.name)
-    port.notifier.expire_entry(port.ino(r.newdir), r.newname)
+    port.notifier.expire_entry(port.nodes.ino(r.newdir), r.newname)
 
 
 def _linked(port: Port, ino: int, r: codec.Link) -> None:
     port.notifier.expire_entry(ino, r.name)
-    port.notifier.invalidate_inode(port.ino(r.oldnodeid), data=False)
+    port.notifier.invalidate_inode(port.nodes.ino(r.oldnodeid), data=False)
 
 
 def _changed(port: Port, ino: int, r: object) -> None:
@@ -41,7 +41,7 @@ def _changed(port: Port, ino: int, r: object) -> None:
 
 
 def _copied(port: Port, ino: int, r: codec.CopyFileRange) -> None:
-    port.notifier.invalidate_inode(port.ino(r.nodeid_out), data=True)
+    port.notifier.invalidate_inode(port.nodes.ino(r.nodeid_out), data=True)
 
 
 _FORGET: Final[dict[int, Callable[[Port, int, Any], None]]] = {

@@ -13,6 +13,7 @@ import os
 import shutil
 import stat
 import struct
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -260,6 +261,32 @@ def inode_flags(place: Place) -> Check:
             with pytest.raises(PermissionError):
                 path.unlink()
             assert path.read_bytes() == b"contents"
+
+    return check
+
+
+def refused_write(place: Place) -> Check:
+    """The kernel copies the bytes into its pages before the mount refuses them. They must never be read."""
+    before = get_flags(place.file)
+    with place.file.open("r+b", buffering=0) as file:
+        assert file.read() == place.contents
+        set_flags(place.file, before | IMMUTABLE)
+        with pytest.raises(PermissionError):
+            os.pwrite(file.fileno(), b"refused" * 1000, 0)
+        set_flags(place.file, before)
+        assert os.pread(file.fileno(), len(place.contents) + 1, 0) == place.contents
+    return nothing_more
+
+
+def submount(place: Place) -> Check:
+    """A directory that is bound onto itself, so that other features find the same files there."""
+    (place.here / "mountpoint").mkdir()
+    subprocess.run(["mount", "--bind", place.here / "mountpoint", place.here / "mountpoint"], check=True)
+    place.held.callback(subprocess.run, ["umount", place.here / "mountpoint"], check=False)
+
+    def check(place: Place) -> None:
+        assert (place.here / "mountpoint").is_dir()
+        assert f" {place.here}/mountpoint " in Path("/proc/self/mountinfo").read_text()
 
     return check
 
@@ -649,6 +676,8 @@ FEATURES: Final[tuple[Feature, ...]] = (
     access_list,
     default_list,
     inode_flags,
+    refused_write,
+    submount,
     far_times,
     holes,
     appends,
@@ -679,7 +708,7 @@ FEATURES: Final[tuple[Feature, ...]] = (
     mounted_snapshot,
 )
 
-#: Of these the second, after the first, does not give back what was there before, as docs/concepts/trash.md says.
+#: Of these the second, after the first, does not give back what was there before, as the documentation says.
 NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
     (hard_links, restore): "rm -r takes names one by one, and the trash keeps the last one",
     (special_renames, restore): "whiteouts are not kept",
@@ -687,4 +716,6 @@ NO_PAIRS: Final[dict[tuple[Feature, Feature], str]] = {
     (trash, rmr): "the same",
     (removed_while_open, restore): "the same",
     (removed_while_open, rmr): "the same",
+    (submount, restore): "a mountpoint cannot be removed",
+    (submount, rmr): "the servers remove the mountpoint, and the kernel then detaches the mount",
 }

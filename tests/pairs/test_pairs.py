@@ -55,6 +55,7 @@ from tests.pairs.features import (
     seen_in_snapshots,
     small_attributes,
     snapshots,
+    submount,
 )
 from tests.pairs.place import Place, Stage
 from tests.waiting import wait_for
@@ -110,6 +111,8 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
     used = []
     for feature in FEATURES:
         if feature in (parts, mounted_snapshot):  # their processes have ended, and have left only plain files
+            continue
+        if feature is submount:  # events unmount the volume; tests/system has submounts under faults
             continue
         place = stage.place(f"in-use-{feature.__name__}")
         stage.held.enter_context(place.held)

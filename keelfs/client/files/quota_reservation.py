@@ -190,7 +190,7 @@ class QuotaReservation:
         return known[0] if known is not None and known[1] > self._now() else None
 
     def _place(self, attr: Attr) -> Place:
-        """A key for files under the same limits. A file with several names has a key of its own, which changes with their number."""
+        """A key for files under the same limits. A file with several names has its own, until their number changes."""
         fields = attr.fields
         directory = parent_of(attr) or -fields.ino
         while (above := self._made.get(directory)) is not None:

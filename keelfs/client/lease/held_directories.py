@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -27,6 +27,7 @@ from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
+_LISTED_TRASH_MAX: Final = 1024
 
 _log = get_logger(__name__)
 
@@ -40,7 +41,7 @@ class HeldDirectories:
         self.demand = Demand(lambda: clock_ns() / 1e9)
         self.acquiring: dict[int, asyncio.Task[None]] = {}  # by directory
         self.gate = 0
-        self.listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
+        self._listed_trash: set[int] = set()  # directories of the trash that were listed since the last removal
         self.departures: Overtakes[int] = Overtakes()  # inodes that have left the state, for requests under way
         self.may_spill = False  # whether the service takes the data of a pack that cannot be stored
         self._link = link
@@ -177,11 +178,20 @@ class HeldDirectories:
         self.state.drop(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
-        while self.listed_trash:  # the service would invalidate them only when it has the change
-            self.invalidate(listed := self.listed_trash.pop())
-            self._link.events.notification.emit(pb.Notification(inval_directory=pb.InvalDirectory(ino=listed)))
+        self._invalidate_trash()  # the service would do that only when it has the change
         if self._link.session.is_open(ino):
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
+
+    def note_trash_listing(self, ino: int) -> None:
+        """A directory of the trash was listed. The next removal may add an entry to it."""
+        if len(self._listed_trash) >= _LISTED_TRASH_MAX:
+            self._invalidate_trash()
+        self._listed_trash.add(ino)
+
+    def _invalidate_trash(self) -> None:
+        while self._listed_trash:
+            self.invalidate(listed := self._listed_trash.pop())
+            self._link.events.notification.emit(pb.Notification(inval_directory=pb.InvalDirectory(ino=listed)))
 
     def return_all(self) -> None:
         """Return every directory, without relying on the records in the local state."""

@@ -170,7 +170,7 @@ class Router:
     def _note_trash(self, listing: _Answer) -> None:
         attr = None if listing.cancelled() or listing.exception() is not None else Attr(listing.result().attr)
         if attr is not None and attr.inode_flags & TRASH:
-            self.held.listed_trash.add(attr.ino)
+            self.held.note_trash_listing(attr.ino)
 
     def _correct(self, tick: int, answer: _Answer) -> None:
         """Replace the attributes of local inodes in an answer: the service may not have the newest ones.
