@@ -64,6 +64,7 @@ class Sidecar:
         self.given = given
         self.api = _Limited.connect(role)
         self.api.given = given
+        self._election = Api.connect(role)  # as in the real programs, it does not queue behind the workers' requests
         self._role = role
         self._channel = channel_to(given.csi_address)
 
@@ -118,11 +119,11 @@ class Sidecar:
         now, me = datetime.datetime.now(datetime.UTC), socket.gethostname()
         held = {"holderIdentity": me, "leaseDurationSeconds": _TERM_S, "renewTime": f"{now:%Y-%m-%dT%H:%M:%S.%fZ}"}
         try:
-            if (lease := await self.api.get(_LEASE, **name)) is None:
-                return bool(await self.api.create(_LEASE, {"metadata": name, "spec": held}))
+            if (lease := await self._election.get(_LEASE, **name)) is None:
+                return bool(await self._election.create(_LEASE, {"metadata": name, "spec": held}))
             age = now - datetime.datetime.fromisoformat(lease["spec"]["renewTime"])
             is_free = lease["spec"]["holderIdentity"] == me or age.total_seconds() > _TERM_S
-            return is_free and bool(await self.api.replace(_LEASE, lease | {"spec": held}))
+            return is_free and bool(await self._election.replace(_LEASE, lease | {"spec": held}))
         except ApiError as error:
             print("the election has failed:", error, flush=True)
             return False
