@@ -26,6 +26,7 @@ import os
 import stat
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from time import monotonic
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -157,8 +158,14 @@ class Adapter(pyfuse3.Operations):
         return made
 
     def _entry(self, attr: Attr) -> Any:
+        self._forget_old_acls(attr.ino)
         self.nodes.add(attr.ino)
         return self._attributes(attr)
+
+    def _forget_old_acls(self, ino: int) -> None:
+        """This driver does not track names, so any name may be a new one."""
+        if self.enable_acl:
+            self.notifications.forget_acls(ino)
 
     def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
         number = self._next_handle
@@ -293,9 +300,11 @@ class Adapter(pyfuse3.Operations):
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
         handle = self._handle(fh)
+        invalidated, ends = self.notifications.invalidated, self.notifications.ends
+        tick = invalidated.tick
         data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
-        ends = self.notifications.ends
-        while not handle.is_direct and (verdict := ends.may_answer(handle.ino, off, size, len(data), 0)) is not True:
+        ask = partial(ends.may_answer, handle.ino, off, size, len(data), 0, is_overtaken=invalidated.hit(handle.ino, tick))
+        while not handle.is_direct and (verdict := ask()) is not True:
             if verdict is False:
                 raise pyfuse3.FUSEError(errno.EINTR)
             await asyncio.wait((verdict,))
@@ -306,6 +315,7 @@ class Adapter(pyfuse3.Operations):
         handle = self._handle(fh)
         size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), False)
         self._totals.written_bytes += size
+        self.notifications.changed_here(handle.ino)
         return size
 
     async def flush(self, fh: int) -> None:
@@ -343,6 +353,7 @@ class Adapter(pyfuse3.Operations):
             if not pyfuse3.readdir_reply(token, item.name, attributes, item.cookie):
                 return
             if not dots:
+                self._forget_old_acls(item.ino)
                 self.nodes.add(item.ino)
 
     async def releasedir(self, fh: int) -> None:

@@ -74,8 +74,12 @@ class Dentries:
         for name, attr in entries:
             names[name] = (attr.ino, until_s, identity_of(attr))
 
+    def is_cached(self, parent: int, name: bytes) -> bool:
+        """Whether the kernel may use the name without a lookup."""
+        return (self.get(parent, name) or _MISSING)[1] > self._clock()
+
     def remove(self, parent: int, name: bytes) -> bool:
-        """Remove a name. Returns whether the kernel may still use it without a lookup."""
+        """Remove a name that has changed, so that a failed lookup no longer keeps it. Returns whether it was cached."""
         names = self._names.get(parent)
         return names is not None and names.pop(name, _MISSING)[1] > self._clock()
 

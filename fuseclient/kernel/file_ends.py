@@ -1,13 +1,13 @@
 """Makes sure that the kernel learns the new end of a file that another mount has shortened.
 
 No notification sets a size. A program that reads below the old size causes only a READ, and the kernel takes a short answer for
-the end of the file. But it ignores that end if the inode was invalidated, or got new attributes, since the request began. It
-then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has taken the end from one
+the end of the file. But it ignores that end if the inode was invalidated, written or got new attributes since the READ began.
+It then gives the program zeros up to the old size (fuse_read_update_size in fs/fuse/file.c). Once it has taken the end from one
 short answer, it also ignores those of all other READs that are under way.
 
 A READ keeps its pages locked, so a drop of pages that has overtaken it cannot end. While a drop is under way, the driver
-therefore trusts no short READ, and begins a *round*. For that time it defers the file's invalidations, their acknowledgements
-and the answers with its attributes. A round has three steps:
+therefore trusts no short READ, nor one that a change on this mount has overtaken, and begins a *round*. For that time it defers
+the file's invalidations, their acknowledgements and the answers with its attributes. A round has three steps:
 1. The driver refuses each short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel
    repeats it. The driver holds the repetitions until it has them all, or one with the real end.
 2. It answers the one with the lowest end, which nothing can have overtaken, and waits until the kernel has processed that.
@@ -27,7 +27,7 @@ from typing import Final
 from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.page_drops import PageDrops
 
-#: The longest time for each step of a round. Other mounts' changes wait as long.
+#: How long a step of a round waits after its last event. Other mounts' changes wait as long.
 DEFER_S: Final = 0.4
 _LOOK_AGAIN_S: Final = 0.001
 
@@ -77,10 +77,13 @@ class FileEnds:
     def is_deferred(self, nodeid: int) -> bool:
         return nodeid in self._rounds
 
-    def may_answer(self, nodeid: int, offset: int, size: int, length: int, pid: int) -> bool | asyncio.Future[None]:
+    def may_answer(
+        self, nodeid: int, offset: int, size: int, length: int, pid: int, *, is_overtaken: bool = False
+    ) -> bool | asyncio.Future[None]:
         """Decide on a buffered READ of `size` bytes that has found `length`. The caller must send the answer, or EINTR, before
-        it returns to the event loop. If the result is a future, the caller must ask again when that is done."""
-        end, old_size, is_dropping = offset + length, self.old_sizes.get(nodeid, 0), self._pages.has(nodeid)
+        it returns to the event loop. If the result is a future, the caller must ask again when that is done.
+        `is_overtaken`: the inode has changed while the READ waited."""
+        end, old_size, is_dropping = offset + length, self.old_sizes.get(nodeid, 0), is_overtaken or self._pages.has(nodeid)
         current = self._rounds.get(nodeid)
         is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
@@ -121,8 +124,9 @@ class FileEnds:
         looked, current.looked = current.looked, loop.create_future()
         looked.set_result(None)
         if current.end is None:
-            is_over = not (current.awaited and current.held) if is_overdue else not (current.awaited or current.held)
-            if is_overdue:  # nobody has waited for those read-aheads
+            is_over = not (current.awaited or current.held)
+            if is_overdue:  # nobody has waited for those read-aheads. READs that were held for their sake get another step
+                is_over = not (current.awaited and current.held)
                 current.awaited.clear()
                 current.until_s = monotonic() + DEFER_S
         elif current.is_learnt:

@@ -372,7 +372,7 @@ class KernelDriver:
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
             if self._old_sizes and route.opcode == Opcode.READ:
-                value = self._checked_end(unique, route, ino, request, pid, value)
+                value = self._checked_end(unique, route, ino, request, pid, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
             self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
@@ -384,13 +384,15 @@ class KernelDriver:
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _checked_end(self, unique: int, route: Route, ino: int, request: codec.Read, pid: int, pieces: Any) -> Any:
+    def _checked_end(
+        self, unique: int, route: Route, ino: int, request: codec.Read, pid: int, pieces: Any, is_overtaken: bool = False
+    ) -> Any:
         """The result of a READ, or None if its answer is delayed. Raises FsError if the kernel might ignore the end of the file
         that it shows (file_ends.py)."""
         if ino not in self._old_sizes or request.flags & os.O_DIRECT:
             return pieces
         length = sum(map(len, pieces))
-        verdict = self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid)
+        verdict = self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid, is_overtaken=is_overtaken)
         if verdict is False:
             raise FsError(errno.EINTR)
         if verdict is True:

@@ -23,11 +23,12 @@ Each inode or name is queued once, so what the kernel holds bounds the queues.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import threading
 import time
-from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, Protocol
 
@@ -171,6 +172,8 @@ class KernelNotifier:
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
         self.may_cache = True
+        self.has_missed = False  # the mount may have missed changes of inodes that the kernel still has
+        self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
         self._counting = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
         self.unknown = 0
@@ -202,8 +205,25 @@ class KernelNotifier:
         if and_pages or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
+    def forget_acls(self, ino: int) -> None:
+        """Call this before the kernel gets a further name for an inode. It keeps ACLs without a lifetime, and drops them when
+        it looks up a name again or asks for attributes. A new name renews the attributes without either (fs/fuse/dir.c)."""
+        if ino in self._nodes:
+            if self.has_missed and self._nodes.is_exact:
+                self._forget_attributes(self._nodes.nodeid(ino))
+        elif self.has_inherited:
+            with contextlib.suppress(OSError):  # most often, the kernel does not have it
+                self._channel.send(inval_inode(ino, data=False))
+
+    def changed_here(self, ino: int) -> None:
+        """Call this before an answer that changes a file and does not give its size. The kernel will ignore the end of the file
+        in the READs that are under way (file_ends.py)."""
+        if ino in self.ends.old_sizes:
+            self.invalidated.mark(ino)
+
     def drop_written(self, ino: int, offset: int, length: int) -> None:
         """See KernelCache. The WRITE keeps its last page locked only if that page is incomplete, so nobody can read it."""
+        self.changed_here(ino)
         key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
             self._ranges.put(key, inval_range(*key))
@@ -212,19 +232,23 @@ class KernelNotifier:
     def invalidate_entry(self, parent: int, name: bytes) -> None:
         """Drop a name that has changed, with the mounts on it. An expiry would not last: a caller whose LOOKUP was just
         answered renews the name when it wakes up."""
-        self._tell_entry(parent, name, self._flags if self._dentries is None else 0)
+        if self._dentries is None:
+            self.expire_entry(parent, name)
+        elif self._directory_changes(parent) and self._dentries.remove(parent, name):
+            self.names.put((parent, name), self._drop_name(self._dentries, parent, name))
+
+    def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
+        """The thread may write this much later. If the kernel has the new name by then, that may have mounts of its own."""
+        yield inval_entry(self._nodes.nodeid(parent), name, 0 if dentries.get(parent, name) is None else self._flags)
 
     def expire_entry(self, parent: int, name: bytes) -> None:
         """Expire a name that may not have changed."""
-        self._tell_entry(parent, name, self._flags)
-
-    def _tell_entry(self, parent: int, name: bytes, flags: int) -> None:
         if not self._directory_changes(parent):
             return
         if self._dentries is None and len(self.names.queued) >= ENTRIES_MAX:
             self._leave_to_expire()
-        elif self._dentries is None or self._dentries.remove(parent, name):
-            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, flags)])
+        elif self._dentries is None or self._dentries.is_cached(parent, name):
+            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_directory(self, ino: int) -> None:
         if self._directory_changes(ino):
@@ -232,6 +256,7 @@ class KernelNotifier:
 
     def expire_names(self) -> None:
         self.invalidated.mark_all()
+        self.has_missed = True
         for directory in [self._nodes.root] if self._dentries is None else self._dentries.cached_directories():
             self._expire_names(directory)
 

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr
+from keelfs.client.attr import Attr, nlink_of
 from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
@@ -429,8 +429,18 @@ def _entry(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     return _naming(port, ino, r.name, attr).entry(unique, port.nodes.nodeid(attr.ino), attr)
 
 
+def _forget_old_acls(port: Port, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> None:
+    """For names that the kernel may not have. It can evict one name of a file with several, and keep the inode."""
+    if port.notifier.has_missed and port.operations.acl:
+        for name, attr in entries:
+            known = port.dentries.get(parent, name)
+            if known is None or known[0] != attr.ino or (nlink_of(attr) > 1 and replies.is_file(attr)):
+                port.notifier.forget_acls(attr.ino)
+
+
 def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
+        _forget_old_acls(port, ino, ((r.name, attr),))
         return _entry(port, unique, ino, r, attr)
     port.dentries.remove(ino, r.name)
     return port.replies.absent(unique)
@@ -451,15 +461,23 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
 
 def _created(port: Port, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
     attr, file = value
+    _forget_old_acls(port, ino, ((r.name, attr),))  # the file may have existed
     return _naming(port, ino, r.name, attr).created(unique, port.nodes.nodeid(attr.ino), attr, file)
 
 
+def _loses_name(port: Port, parent: int, name: bytes) -> None:
+    if port.notifier.ends.old_sizes and (known := port.dentries.get(parent, name)) is not None:
+        port.notifier.changed_here(known[0])
+
+
 def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
+    _loses_name(port, ino, r.name)
     port.dentries.remove(ino, r.name)
     return replies.done(unique)
 
 
 def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
+    _loses_name(port, port.nodes.ino(r.newdir), r.newname)
     port.dentries.renamed((ino, r.name), (port.nodes.ino(r.newdir), r.newname), exchanged=bool(r.flags & RENAME_EXCHANGE))
     return replies.done(unique)
 
@@ -501,10 +519,24 @@ def _data(port: Port, unique: int, ino: int, r: codec.Read, pieces: Sequence[Buf
 
 def _written(port: Port, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
     port.totals.written_bytes += size
+    port.notifier.changed_here(ino)
     if size < r.size and r.write_flags & p.WRITE_CACHE:
         # Pages of a mapping: the kernel marks them as clean whatever size is returned, and msync(2) reports only errors.
         return replies.error(unique, errno.EDQUOT)
     return replies.written(unique, size)
+
+
+def _allocated(port: Port, unique: int, ino: int, r: object, value: None) -> Reply:
+    port.notifier.changed_here(ino)
+    return replies.done(unique)
+
+
+def _copied(reply: Callable[[int, int], bytes]) -> Encode:
+    def encode(port: Port, unique: int, ino: int, r: codec.CopyFileRange, count: int) -> Reply:
+        port.notifier.changed_here(port.nodes.ino(r.nodeid_out))
+        return reply(unique, count)
+
+    return encode
 
 
 def _opened_directory(port: Port, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
@@ -520,6 +552,7 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
+    _forget_old_acls(port, ino, listing.referenced)
     port.nodes.add_all([attr.ino for _, attr in listing.referenced])
     if port.tracks_names:
         port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)
@@ -588,15 +621,15 @@ _TABLE: Final[tuple[tuple[Opcode, Call, Encode, OnSignal, Undo | None], ...]] = 
     (Opcode.SYNCFS, _syncfs, _done, _LEAVES, None),
     (Opcode.ACCESS, _access, _done, _LEAVES, None),
     (Opcode.CREATE, _create, _created, _LINGERS, _forget_created),
-    (Opcode.FALLOCATE, _fallocate, _done, _LINGERS, None),
+    (Opcode.FALLOCATE, _fallocate, _allocated, _LINGERS, None),
     (Opcode.LSEEK, _lseek, _only(replies.position), _LEAVES, None),
     (Opcode.IOCTL, _ioctl, _inode_flags, _LINGERS, None),
     (Opcode.STATX, _statx, _extended, _LEAVES, None),
     (Opcode.GETLK, _getlk, _only(replies.lock), _LEAVES, None),
     (Opcode.SETLK, _setlk, _done, _LINGERS, None),
     (Opcode.SETLKW, _setlkw, _done, _CANCELS, None),
-    (Opcode.COPY_FILE_RANGE, _copy_file_range_32, _only(replies.written), _LINGERS, None),
-    (Opcode.COPY_FILE_RANGE_64, _copy_file_range, _only(replies.copied), _LINGERS, None),
+    (Opcode.COPY_FILE_RANGE, _copy_file_range_32, _copied(replies.written), _LINGERS, None),
+    (Opcode.COPY_FILE_RANGE_64, _copy_file_range, _copied(replies.copied), _LINGERS, None),
     (Opcode.TMPFILE, _tmpfile, _created, _LINGERS, _forget_created),
 )
 

@@ -79,6 +79,7 @@ class RecordingDriver(KernelDriver):
         self._continues = continues
         if not continues:
             return
+        self._notifier.has_missed = self._notifier.has_inherited = True
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)

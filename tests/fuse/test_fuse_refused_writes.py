@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import mmap
 import os
 from collections.abc import Iterator
@@ -73,14 +74,16 @@ def test_a_write_to_a_file_that_has_become_immutable(path: Path) -> None:
             set_flags(path, 0)
 
 
-@pytest.mark.parametrize("has_reader", [False, True])
-def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path, has_reader: bool) -> None:
+@pytest.mark.parametrize("beside", ["nothing", "reader", "flock", "lockf"])
+def test_a_write_whose_commit_is_refused(cluster: Cluster, path: Path, beside: str) -> None:
     """The write itself succeeds. The mount discards it at the writer's close, and the kernel must not keep it."""
     mine = cluster.mount("refused", "-o", "dirsync") / path.relative_to(cluster.mountpoint)
     assert mine.read_bytes() == OLD
     try:
-        with open(mine, "rb", buffering=0) if has_reader else contextlib.nullcontext() as reader:
+        with open(mine, "rb", buffering=0) if beside == "reader" else contextlib.nullcontext() as reader:
             fd = os.open(mine, os.O_WRONLY)
+            if beside in ("flock", "lockf"):
+                getattr(fcntl, beside)(fd, fcntl.LOCK_EX)
             os.write(fd, b"b" * 9000)
             set_flags(path, IMMUTABLE)
             with pytest.raises(PermissionError):

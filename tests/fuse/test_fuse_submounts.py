@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.core.inode import acl
 from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
 from tests.cluster import DURABILITY, Cluster, keelfs
 from tests.fuse.test_fuse_grants import Team, error_of
@@ -104,6 +105,32 @@ def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
     with mounted(held), submounts(held.path / here.name) as check:
         held.crash()
         check()
+
+
+@pytest.mark.parametrize("reach", ["lookup", "listing"])
+@pytest.mark.parametrize("fault", ["reconnect", "takeover"])
+@pytest.mark.sampled(3)
+def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here: Path, fault: str, reach: str) -> None:
+    """The kernel keeps its names and inodes for the sake of submounts. Under a new name, it went on using the cached ACL."""
+    entries = [(acl.USER_OBJ, 6), (acl.USER, 4, 2000), (acl.GROUP_OBJ, 0), (acl.MASK, 4), (acl.OTHER, 0)]
+    (here / "old").touch()
+    os.setxattr(here / "old", acl.ACCESS, acl.encode(tuple(acl.AclEntry(*entry) for entry in entries)))
+    held = Held(cluster, "acl")
+    with mounted(held):
+        top = held.path / here.name
+        assert os.getxattr(top / "old", acl.ACCESS)
+        if fault == "takeover":
+            held.crash()
+        else:
+            cluster.server.kill()
+            cluster.server.start()
+        os.statvfs(top)
+        os.removexattr(here / "old", acl.ACCESS)
+        (here / "old").rename(here / "new")
+        if reach == "listing":
+            os.listdir(top)
+        with pytest.raises(OSError, match="No data"):
+            os.getxattr(top / "new", acl.ACCESS)
 
 
 def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Cluster) -> None:

@@ -16,6 +16,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import OPEN_KILL_PRIV, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 OTHER = Caller(7, 7, 1)
 
@@ -342,6 +343,32 @@ async def test_what_was_dirty_at_release_is_stored_behind(fs: FileSystem, meta: 
     assert meta.holds[ino]
     fs.locks.release(ino, again.fh)
     assert not meta.holds
+
+
+async def test_the_store_behind_one_killed_writer_keeps_the_data_of_the_next(fs: FileSystem, meta: LocalMeta) -> None:
+    ino, fh = await create(fs)
+    data, turns = fs.cache.files[ino].data, [asyncio.Event(), asyncio.Event()]
+    flush, waits = data.flush, iter(turns)
+
+    async def flush_slowly() -> None:
+        turn = next(waits)
+        if turn is turns[0]:
+            await flush()
+        await turn.wait()
+        if turn is turns[1]:
+            await flush()
+
+    data.flush = flush_slowly
+    await write(fs, ino, fh, 0, b"hello")
+    fs.locks.release(ino, fh)
+    await until(lambda: meta.content(ino) == b"hello")
+    fh = (await answer(fs.io.open(ino, os.O_WRONLY, USER))).fh
+    await write(fs, ino, fh, 5, b" again")
+    fs.locks.release(ino, fh)
+    for turn in turns:
+        turn.set()
+    await fs.cache.settled()
+    assert meta.content(ino) == b"hello again"
 
 
 async def test_errors_of_storing_come_out_of_flush(fs: FileSystem, meta: LocalMeta) -> None:

@@ -20,7 +20,7 @@ from local_mount import USER
 from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, Refusal
 from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
@@ -296,6 +296,69 @@ async def test_no_file_arrives_in_a_directory_whose_chmod_was_refused(both: Scen
     await answer(one.meta.drained())
     assert await both.two.read("d/large") == OLD * 200
     assert await both.two.find("d/sub/x") is None or not await both.two.read("d/sub/x")
+
+
+@pytest.mark.parametrize("how", ["move in", "exchange", "chmod below", "move out", "move above", "chmod above", "deep"])
+async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
+    both: Scene, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    """Others must never read the secret. It begins in a private directory, or is written later."""
+    one, two, secret = both.one, both.two, "d/p/private/in/s"
+    for path in ("d/p", "d/p/private", "d/p/private/in", "d/p/public", "d/private"):
+        await one.mkdir(path)
+    for path, data in ((secret, MINE), ("d/private/s", MINE), ("d/p/public/s", OLD)):
+        await one.write(path, data)
+    for path in ("d/p/private", "d/private"):
+        await chmod(one, path, 0o700)
+    await one.sync()
+    closed, place, relying = {
+        "move in": ("d/p", "d/p/public/x", partial(one.rename, secret, "d/p/public/x")),
+        "exchange": ("d/p", "d/p/public/s", partial(one.rename, "d/p/public/s", "d/private/s", RENAME_EXCHANGE)),
+        "chmod below": ("d/p", secret, partial(chmod, one, "d/p/private", 0o755)),
+        "move out": (secret, "d/x", partial(one.rename, secret, "d/x")),
+        "move above": (secret, "d/x/s", partial(one.rename, "d/p/private/in", "d/x")),
+        "chmod above": (secret, secret, partial(chmod, one, "d/p/private", 0o755)),
+        "deep": ("d/p", "d/p/public/s", partial(one.write, "d/p/public/s", MINE)),
+    }[how]
+    if how == "deep":  # as after a takeover
+        monkeypatch.setattr(one.aside_files, "names", dict)
+    async with both.away():
+        await chmod(one, closed, 0o700)
+        await relying()
+        async with meanwhile(both):
+            await chmod(two, closed, 0o775)
+    await answer(one.meta.drained())
+    assert await two.find(place.removesuffix("/s")) is None or not (
+        await two.read(place) == MINE and await may_read(two, place, 2000, 2000)
+    )
+    if how == "deep":
+        assert await set_aside(both) == {place: MINE}
+
+
+async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The session lasts, so only the replay can keep the data from being committed later."""
+    one, journal = both.one, both.one.meta.router.journal
+    await one.take("d")
+    ino, write_back = await one.ino("d/f"), one.meta.sender.write_back
+    fh = (await answer(one.fs.io.open(ino, os.O_RDWR, USER))).fh
+    await one.sync()
+
+    def refuse_chmod(request: pb.Request) -> asyncio.Future[pb.Response]:
+        if not request.HasField("setattr"):
+            return write_back(request)
+        refused = asyncio.get_running_loop().create_future()
+        refused.set_exception(Refusal(errno.EPERM, "refused"))
+        return refused
+
+    monkeypatch.setattr(one.meta.sender, "write_back", refuse_chmod)
+    await write(one.fs, ino, fh, 0, MINE)
+    await chmod(one, "d/f", 0o600)
+    await until(lambda: journal.lost)
+    with pytest.raises(FsError):
+        await close(one.fs, ino, fh)
+    one.fs.locks.release(ino, fh)
+    assert await set_aside(both) == {"d/f": MINE}
+    assert await both.two.read("d/f") == OLD
 
 
 async def test_names_that_the_mount_has_forgotten_come_from_the_service(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -207,14 +207,18 @@ def test_direct_io(volume: Cluster, folder: Path) -> None:
 
 @pytest.mark.sampled(2)
 def test_everything_is_there_after_a_remount_with_a_cold_cache(volume: Cluster) -> None:
-    """Last: whatever the other tests have left."""
-    (volume.mountpoint / "one more").write_bytes(noise(3 * BLOCK + 5))
+    """With whatever other tests have left."""
+    for size in (0, 100, BLOCK, 3 * BLOCK + 5):
+        (volume.mountpoint / f"{size} bytes").write_bytes(noise(size))
     before = digests(volume.mountpoint)
     volume.unmount("mnt")
     volume.unmount("other")
     cold = volume.mount("cold")
     assert digests(cold) == before
     assert len(before) > 3
+    volume.unmount("cold")
+    volume.mount("mnt")
+    volume.mount("other")
 
 
 def digests(top: Path) -> dict[str, str]:

@@ -331,6 +331,19 @@ async def test_answers_in_many_pieces_are_whole(kernel: FakeKernel) -> None:
     assert data == b"".join(b"%04d" % k for k in range(1500))
 
 
+@pytest.mark.parametrize("is_written", [False, True])
+async def test_a_write_makes_the_driver_distrust_the_new_end_in_a_waiting_read(kernel: FakeKernel, is_written: bool) -> None:
+    """The kernel would ignore that end, and show zeros up to the old one."""
+    ino, found = 5, asyncio.get_running_loop().create_future()
+    kernel.toy.read, kernel.toy.write = Mock(return_value=found), Mock(return_value=5)  # type: ignore[method-assign]
+    kernel.driver._notifier.ends.changed(ino, 1 << 20)  # noqa: SLF001
+    unique = await kernel.tell(Opcode.READ, ino, struct.pack("<QQIIQII", 1, 8192, 4096, 0, 0, 0, 0))
+    other = (Opcode.WRITE, ino, struct.pack("<QQIIQII", 1, 0, 5, 0, 0, 0, 0) + b"hello") if is_written else (Opcode.STATFS,)
+    assert (await kernel.ask(*other))[0] == 0
+    found.set_result([b"the end"])
+    assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[1:] == (-errno.EINTR if is_written else 0, unique)
+
+
 async def test_what_keeps_the_data_of_a_write_cannot_read_the_next_request(kernel: FakeKernel) -> None:
     kept: list[memoryview] = []
 

@@ -59,6 +59,20 @@ def listener() -> Iterator[Listener]:
     made.ours.close()
 
 
+def test_a_late_drop_spares_a_name_that_the_kernel_has_looked_up_again(listener: Listener) -> None:
+    """It would detach what was mounted on the new name."""
+    listener.notifier.invalidate_entry(9, b"a")
+    listener.dentries.add(9, [(b"a", attr(30))], 1.0)
+    listener.notifier.start(expires_names=True)
+    assert notify.inval_entry(9, b"a", 1) in listener.messages(2)
+
+
+def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
+    """Otherwise a failed lookup would detach the mounts on it."""
+    listener.notifier.expire_entry(9, b"a")
+    assert listener.dentries.get(9, b"a") is not None
+
+
 def test_queued_notifications_are_sent_once(listener: Listener) -> None:
     notifier = listener.notifier
     for _ in range(3):

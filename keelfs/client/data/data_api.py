@@ -101,7 +101,7 @@ class FileData(Protocol):
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
         because others may have used the file since. It stays readable until `close`; every flush fails."""
 
-    def discard(self) -> Awaitable[None]:
+    def discard(self) -> Awaitable[object]:
         """Wait for the commit under way, then discard all dirty data. The caller keeps writers away."""
 
     def close(self) -> Awaitable[None] | None:

@@ -289,8 +289,8 @@ class StoredFile:
     def forsake(self) -> None:
         self._writer.forsake()
 
-    def discard(self) -> Awaitable[None]:
-        return self._writer.abandon()
+    def discard(self) -> Awaitable[object]:
+        return self._writer.discard()
 
     def close(self) -> Awaitable[None] | None:
         """Leaves no reference cycle in a file that was only read: a mount collects cycles rarely, and each keeps 3 kB."""
@@ -299,7 +299,7 @@ class StoredFile:
             self._reader.close()
             self._reader = None
         if self.dirty:
-            return self.discard()
+            return self._writer.abandon()
         if self._small is None and not self._writer.written_ns:
             del self._writer
         if self._log is not None:

@@ -189,14 +189,18 @@ class Writer:
         self._forsaken = True
 
     async def abandon(self) -> None:
-        """Wait for the commit under way, then discard all dirty data and its objects."""
+        """Like `discard`, but also wait until the objects are deleted."""
+        await asyncio.gather(*await self.discard())
+
+    async def discard(self) -> list[asyncio.Task[None]]:
+        """Wait for the commit under way, then discard all dirty data. Returns the tasks that delete its objects."""
         async with self._committing:
             extents = self.dirty.all_extents()
             self.dirty.clear()
             self._failed = False
             discards = self._discard(extents)
             self.note_if_clean()
-        await asyncio.gather(*discards)
+        return discards
 
     # uploads
 

@@ -281,13 +281,23 @@ class FileIo:
     def release(self, ino: int, fh: int) -> None:
         handle = self._handles.files.pop(fh, None)
         if handle is not None:
-            handle.file.readers -= not handle.writable
+            handle.file.readers -= handle.is_reader
             self.closed(handle.file)
+
+    def stop_writing(self, fh: int) -> None:
+        """The program has closed this handle, but its release is delayed."""
+        handle = self._handles.files.get(fh)
+        if handle is not None:
+            handle.become_reader()
+            self._after_writers(handle.file)
 
     def closed(self, file: OpenFile) -> None:
         """Give up one of the file's `opens`."""
         file.opens -= 1
-        if file.opens > file.readers:
+        self._after_writers(file)
+
+    def _after_writers(self, file: OpenFile) -> None:
+        if file.opens > file.readers:  # a writer, or a call that is using the file, will come here again
             return
         if file.busy or (file.dirty and not file.gone):
             self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
@@ -295,8 +305,9 @@ class FileIo:
             self._drop(file)
 
     async def _store_remaining(self, file: OpenFile) -> None:
-        """Store the data of a file that has no writer any more. Data whose refusal a program has seen gets no further attempt:
-        the program's next open must not show it."""
+        """Store the data of a file that has no writer any more. If its last flush was refused, do not try again: the
+        program's next open must not show the data."""
+        file.storing += 1
         try:
             if file.refusal is not None and file.dirty:
                 raise file.refusal
@@ -305,17 +316,18 @@ class FileIo:
             await self._discard(file)
             raise
         finally:
-            if not file.opens and self._files.get(file.ino) is file:
+            file.storing -= 1
+            if not (file.opens or file.storing) and self._files.get(file.ino) is file:
                 self._drop(file)
 
     async def _discard(self, file: OpenFile) -> None:
         """Discard refused data that readers would see. Without readers, `_drop` does that."""
         async with file.exclusive:
-            if file.dirty and file.opens == file.readers > 0:
+            if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
+                file.losses += file.refusal is None  # nobody has been told yet
                 self._reservation.clean(file.ino)
-                self._cache.misplaced(file.ino)
                 await file.data.discard()
-                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
+                self._cache.misplaced(file.ino)
 
     def _drop(self, file: OpenFile) -> None:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
@@ -361,9 +373,11 @@ class FileIo:
         return self._handles.open_file(file, flags)
 
     def share(self, file: OpenFile) -> int:
-        """The same for a file that is open. This handle can write, too."""
+        """The same for a file that is open. This handle can write, too, but does not keep refused data."""
         file.opens += 1
-        return self._handles.open_file(file, os.O_RDWR)
+        fh = self._handles.open_file(file, os.O_RDWR)
+        self._handles.files[fh].become_reader()
+        return fh
 
     # reading
 
@@ -540,11 +554,7 @@ class FileIo:
         return self._publish_closed(file, handle)
 
     async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
-        try:
-            await self._flush(file, handle)
-        except Refusal as refusal:
-            file.refusal = refusal
-            raise
+        await self._flush(file, handle)
         if (waiting := self._closing(file, handle)) is not None:
             await waiting
 
@@ -593,8 +603,13 @@ class FileIo:
             handle.losses = file.losses
             if handle.writable:
                 raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
-        if file.used is not None:
-            await file.used.flush()
+        try:
+            if file.used is not None:
+                await file.used.flush()
+        except Refusal as refusal:
+            if handle is not None:
+                file.refusal = refusal
+            raise
         if not file.dirty:
             file.killing = False
 

@@ -134,6 +134,7 @@ class Locks:
         if not keys:
             self._files.release(ino, fh)
             return
+        self._files.stop_writing(fh)
         stored = self._files.fsync(ino, fh, False)
         giving = self._cache.run_in_background(self._release(ino, fh, keys, stored), f"releasing the locks of inode {ino}")
         self._closing.setdefault(ino, set()).add(giving)

@@ -38,7 +38,8 @@ class OpenFile:
     used: FileData | None = None  # `data`, once it exists
     first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
     opens: int = 0  # handles, and calls that are about to create one
-    readers: int = 0  # those of `opens` that are read-only handles
+    readers: int = 0  # those of `opens` that are handles through which no program can write
+    storing: int = 0  # tasks that store the data of writers who have left
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
     stale: bool = False  # another client changed the file: fetch its attributes before using it
     paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
@@ -47,7 +48,7 @@ class OpenFile:
     gone: bool = False  # no name is left: dirty data need not be stored at the last close
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
-    refusal: Refusal | None = None  # a close has reported it, and nothing was written since
+    refusal: Refusal | None = None  # of a flush through a handle, unless something was written afterwards
     suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
@@ -133,16 +134,22 @@ def _modes_of(flags: int) -> tuple[bool, bool, bool, bool]:
 
 class Handle:
     """An open file. `losses`: how many of the file's losses this handle has reported. `fenced`: a lock taken through this
-    handle was lost, so writes are refused."""
+    handle was lost, so writes are refused. `is_reader`: it counts in the file's `readers`."""
 
-    __slots__ = ("append", "fenced", "file", "losses", "only_appends", "sync", "writable")
+    __slots__ = ("append", "fenced", "file", "is_reader", "losses", "only_appends", "sync", "writable")
 
     def __init__(self, file: OpenFile, flags: int) -> None:
         self.file = file
         self.append, self.only_appends, self.sync, self.writable = _modes_of(flags)
         self.losses = file.losses
         self.fenced = False
-        file.readers += not self.writable
+        self.is_reader = not self.writable
+        file.readers += self.is_reader
+
+    def become_reader(self) -> None:
+        """No program writes through this handle any more."""
+        self.file.readers += not self.is_reader
+        self.is_reader = True
 
 
 @dataclass(slots=True, eq=False)

@@ -52,6 +52,10 @@ class Reopening:
         file.opens += 1
         self._cache.run_in_background(self._revive(file, ""), f"opening inode {file.ino} again")
 
+    def written(self) -> list[OpenFile]:
+        """The files with written data that is yet to be committed."""
+        return [file for file in self._files.values() if file.dirty and not file.gone]
+
     def suspend(self, ino: int) -> OpenFile | None:
         """If the file is open, keep its written data from being committed or discarded until `resume`."""
         file = self._files.get(ino)

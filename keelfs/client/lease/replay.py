@@ -5,8 +5,11 @@
     a file could not be moved   or linked: no later change may remove or replace it at its old name
     anything else               the change is left out, with a warning. It has no data
 
-A change that was not applied may have been meant to keep others out of a file or a directory. So later writes there go into a
-copy too, and no file is moved or linked there.
+A change that was not applied may have been meant to keep others out of a file or a directory. That inode, with all below it,
+is *exposed*. The replay applies nothing that the program may have done in reliance on the change:
+- Writes to an exposed file go into a copy, also those that are still in the buffer.
+- Nothing moves into an exposed directory, and what lacks its protection does not move to another directory.
+- No permissions are widened on the way to an exposed inode, or below it.
 
 Files are named at the end, because a later rename may still bring one to the place where its program wants it.
 """
@@ -72,6 +75,7 @@ class Replay:
         self._occupied: dict[Name, int] = {}  # the old names of inodes whose renames were not applied
         self._unlinked: set[int] = set()  # inodes that lack a name which their program has given them
         self._exposed: set[int] = set()  # inodes with a refused change that may have been meant to keep others out
+        self._shielding: set[int] = set()  # inodes whose place and permissions may be all that still protects one of those
         self._directories: set[int] = set()
         self._copies: dict[int, _Copy] = {}
         self._ownerless: dict[int, bytes] = {}  # packs whose first commit was refused, and their digests
@@ -84,6 +88,7 @@ class Replay:
             self._directories.add(ino)
         if kind in ("rename", *_REMOVING) and ino in self._real and self._wanted.get(ino) == (message.parent, message.name):
             message.parent, message.name = self._real[ino]
+        await self._learn(ino, attr.fields.parent)
         if kind in _NAMING:
             await self._name(request, kind, attr)
         elif kind in _REMOVING:
@@ -143,33 +148,72 @@ class Replay:
         self._real[victims[0]], self._occupied[name] = name, victims[0]
         return True
 
-    def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
+    async def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
         """Returns the names that a rename should have taken from their inodes."""
         moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
         kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
         self._occupied |= kept
         self._exposed.update(kept.values())
+        for parent, _ in kept:
+            await self._learn(parent)
+            self._shielding.update(self._way_up(parent))
         return kept
 
-    def _is_exposed(self, ino: int, parent: int = 0) -> bool:
-        """Whether a change of the inode, or of a directory above it, was not applied."""
-        seen = set()
-        while self._exposed and ino and ino not in seen:
-            seen.add(ino)
+    def _way_up(self, ino: int, parent: int = 0) -> list[int]:
+        """The inode and the directories above it, as far as they are known. `parent`: its directory, if the caller knows it."""
+        way: dict[int, None] = {}
+        while ino and ino not in way:
+            way[ino] = None
             ino, parent = parent or (self._wanted.get(ino) or self._known.get(ino) or (0,))[0], 0
-        return not seen.isdisjoint(self._exposed)
+        return list(way)
+
+    async def _learn(self, ino: int, parent: int = 0) -> None:
+        """Ask the service for the directories above an inode that `_is_exposed` would not find."""
+        asked = {self._aside_files.meta.root}
+        while self._exposed and (top := self._way_up(ino, parent)[-1]) not in asked:
+            asked.add(top)
+            await self._aside_files.learn(self._known, top)
+
+    def _is_exposed(self, ino: int, parent: int = 0) -> bool:
+        """Whether a change of the inode, or of a directory above it, was not applied. True if that is not known."""
+        if not (self._exposed and ino):
+            return False
+        way = self._way_up(ino, parent)
+        return self._aside_files.meta.root not in way or not self._exposed.isdisjoint(way)
+
+    def _is_file_exposed(self, attr: Attr) -> bool:
+        """The same for a file. If it has several names, any of them may be exposed."""
+        if attr.fields.nlink != 1 and not stat.S_ISDIR(attr.fields.mode):
+            return attr.ino in self._exposed or bool(self._exposed and attr.fields.nlink)
+        return self._is_exposed(attr.ino, attr.fields.parent)
+
+    async def _exposes(self, request: pb.Request, kind: str, ino: int) -> bool:
+        """Whether a rename or a link would bring something within reach of those whom a refused change should keep out."""
+        if kind == "link":
+            moves = [(ino, request.link.parent)]
+        elif kind == "rename" and request.rename.parent != request.rename.parent2:
+            moves = [(ino, request.rename.parent2)]
+            if request.rename.flags & RENAME_EXCHANGE:
+                moves += [(other, request.rename.parent) for other in request.found[1:2]]
+        else:
+            return False
+        for _, directory in moves:
+            await self._learn(directory)
+        return any(moved in self._shielding or self._is_exposed(directory) for moved, directory in moves)
+
+    async def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
+        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
+        path = self._aside_files.path(name, self._known | self._wanted)
+        if kind != "link":
+            self._exposed.add(attr.ino)
+            await self._learn(attr.ino, attr.fields.parent)
+            self._shielding.update(self._way_up(attr.ino, attr.fields.parent))
+        _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
     def _note(self, attr: Attr, error: FsError) -> str:
         self.affected.update((attr.ino, attr.fields.parent))
         self.why = error.detail or str(error)
         return self.why
-
-    def _leave_out(self, kind: str, attr: Attr, error: FsError) -> None:
-        name = self._wanted.get(attr.ino) or self._known.get(attr.ino) or (0, unknown_name(attr.ino))
-        path = self._aside_files.path(name, self._known | self._wanted)
-        if kind != "link":
-            self._exposed.add(attr.ino)
-        _log.warning("a change without data was not applied", change=kind, path=path, why=self._note(attr, error))
 
     # --- names ---
 
@@ -184,10 +228,9 @@ class Replay:
         if ino in self._copies:  # the name must not lead to what the volume has of the file
             self._wanted[ino] = wanted
             self.affected.add(wanted[0])
-            self._note_unmoved(request)
+            await self._note_unmoved(request)
             return
-        source = message.parent if kind == "rename" else ino
-        exposes = kind not in _MAKING and self._is_exposed(wanted[0]) and not self._is_exposed(source)
+        exposes = await self._exposes(request, kind, ino)
         error = _EXPOSED if exposes else await self._try(request)
         if error is None:
             if kind != "link" or ino not in self._real:
@@ -208,18 +251,18 @@ class Replay:
                 draft.put(0, draft.size, [Piece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
         elif kind == "rename" and await self._leads_to((message.parent, message.name), ino):
             self._real[ino] = (message.parent, message.name)
-            self._note_unmoved(request)
+            await self._note_unmoved(request)
         else:
             if kind == "link":
                 self._unlinked.add(ino)
             else:
                 self._real.pop(ino, None)
-            self._leave_out(kind, attr, error)
+            await self._leave_out(kind, attr, error)
 
     async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
         """Either file may have the new data, so both stay where they are."""
         aside_files, names, why = self._aside_files, self._known | self._wanted, self._note(attr, error)
-        kept = self._note_unmoved(request)
+        kept = await self._note_unmoved(request)
         for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
             if await self._leads_to(real, ino):
                 aside_files.listed.add(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
@@ -258,7 +301,7 @@ class Replay:
         error = await self._try(request)
         if error is not None and error.errno != errno.ENOENT:
             self._wanted.setdefault(ino, name)
-            self._leave_out(kind, attr, error)
+            await self._leave_out(kind, attr, error)
         if error is None and not attr.fields.nlink and ino not in self._copies:
             self._wanted.pop(ino, None)
             self._real.pop(ino, None)
@@ -272,12 +315,14 @@ class Replay:
             draft = copy.draft
         else:
             has_data = kind in _WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
-            error = _EXPOSED if has_data and self._is_exposed(attr.ino, attr.fields.parent) else await self._try(request)
+            is_forbidden = (has_data or _may_reveal(request, kind)) and self._is_file_exposed(attr)
+            is_forbidden |= attr.ino in self._shielding and _may_reveal(request, kind)
+            error = _EXPOSED if is_forbidden else await self._try(request)
             if error is None:
                 return
             if not has_data:
                 if kind != "setattr" or request.setattr.valid != SetAttrValid.CTIME:
-                    self._leave_out(kind, attr, error)
+                    await self._leave_out(kind, attr, error)
                 return
             is_collapse = kind == "fallocate" and request.fallocate.mode == COLLAPSE_RANGE
             draft = await self._copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
@@ -318,6 +363,7 @@ class Replay:
 
     async def finish(self) -> None:
         """Make the copies, and name every file that is not where its program has put it."""
+        await self._copy_buffered()
         aside_files, wanted = self._aside_files, self._known | self._wanted
         for ino in (*self._copies, *self._real):
             await aside_files.learn(wanted, ino, self._copies[ino].draft.attr.fields.parent if ino in self._copies else 0)
@@ -334,6 +380,13 @@ class Replay:
                 self.affected.add(ino)
                 aside_files.listed.add(aside_files.path(name, wanted), aside_files.place(real[ino], real), why)
 
+    async def _copy_buffered(self) -> None:
+        """Begin a copy of each exposed file that has written data in the buffer."""
+        for file in self._aside_files.files.written() if self._exposed else ():
+            await self._learn(file.ino, file.attr.fields.parent)
+            if file.dirty and file.ino not in self._copies and self._is_file_exposed(file.attr):
+                await self._copy(file.attr, _EXPOSED, min(file.data.size, file.attr.fields.size))
+
     def _reason(self, ino: int, names: dict[int, Name]) -> str:
         """Why the inode or a directory above it has another name; empty if none has."""
         seen = set()
@@ -341,6 +394,15 @@ class Replay:
             seen.add(ino)
             ino = names[ino][0]
         return self._reasons[ino] if ino in self._real else ""
+
+
+def _may_reveal(request: pb.Request, kind: str) -> bool:
+    """Whether a change of attributes may let others read something: more permissions, another owner, an attribute's value."""
+    if kind != "setattr":
+        return kind in ("setxattr", "removexattr")
+    change = request.setattr
+    opens = change.valid & SetAttrValid.MODE and change.mode & (stat.S_IRWXG | stat.S_IRWXO)
+    return bool(opens or change.valid & (SetAttrValid.UID | SetAttrValid.GID))
 
 
 async def _part(data: bytes, off: int, length: int) -> bytes:
