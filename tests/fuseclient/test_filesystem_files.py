@@ -367,6 +367,8 @@ async def test_the_store_behind_one_killed_writer_keeps_the_data_of_the_next(fs:
     fs.locks.release(ino, fh)
     for turn in turns:
         turn.set()
+        for _ in range(10):  # the task ends, with all that it starts
+            await asyncio.sleep(0)
     await fs.cache.settled()
     assert meta.content(ino) == b"hello again"
 
