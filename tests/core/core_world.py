@@ -4,8 +4,9 @@ one at a time. The product's store has its own contract suite.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterator
+
+from sortedcontainers import SortedDict
 
 from keelfs.core import machine, reads
 from keelfs.core.entry import CreateVolume, Entry, Item, Op, OpenSession, Result
@@ -15,32 +16,33 @@ SECOND = 1_000_000_000
 
 
 class DictTxn:
-    """An ordered map by sorting when asked; the plainest thing that keeps the contract of txn.py."""
+    """An ordered map in memory; the plainest thing that keeps the contract of txn.py. Tests may change or replace `data`."""
 
     def __init__(self) -> None:
-        self.data: dict[bytes, bytes] = {}
-        self._known: list[bytes] = []  # the keys at the last scan, as the dict orders them
-        self._sorted: list[bytes] = []
+        self._data = SortedDict()
+
+    @property
+    def data(self) -> dict[bytes, bytes]:
+        return self._data
+
+    @data.setter
+    def data(self, data: dict[bytes, bytes]) -> None:
+        self._data = SortedDict(data)
 
     def get(self, key: bytes, /) -> bytes | None:
-        return self.data.get(key)
+        return self._data.get(key)
 
     def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         assert prefix
-        # A check of the invariants scans hundreds of prefixes. Tests also change `data` directly, so compare the keys.
-        if (known := list(self.data)) != self._known:
-            self._known, self._sorted = known, sorted(known)
-        start = end = bisect_left(self._sorted, max(prefix, after + b"\0"))
-        while end < len(known) and self._sorted[end].startswith(prefix):
-            end += 1
-        return iter([(key, self.data[key]) for key in self._sorted[start:end]])
+        data, beyond = self._data, prefix + b"\xff" * 512  # no key is that long
+        return iter([(key, data[key]) for key in data.irange(max(prefix, after + b"\0"), beyond)])
 
     def put(self, key: bytes, value: bytes, /) -> None:
         assert 0 < len(key) <= 511
-        self.data[key] = bytes(value)
+        self._data[key] = bytes(value)
 
     def delete(self, key: bytes, /) -> None:
-        self.data.pop(key, None)
+        self._data.pop(key, None)
 
 
 class StrictTxn(DictTxn):
