@@ -144,7 +144,7 @@ def home(scratch: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def module_home(scratch: Path) -> Path:
-    """A folder there that the tests of a module share."""
+    """A folder there that the tests of a module share. In a shard, one worker may set a module up several times."""
     return Path(tempfile.mkdtemp(dir=scratch))
 
 

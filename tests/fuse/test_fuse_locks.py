@@ -32,8 +32,8 @@ def second(cluster: Cluster) -> Path:
 
 
 @pytest.fixture(scope="module")
-def stages(cluster: Cluster, second: Path, scratch: Path) -> Iterator[Stages]:
-    local, here, there = scratch / "local-locks", cluster.mountpoint / "locks", second / "locks"
+def stages(cluster: Cluster, second: Path, module_home: Path) -> Iterator[Stages]:
+    local, here, there = module_home / "local-locks", cluster.mountpoint / "locks", second / "locks"
     local.mkdir()
     here.mkdir()
     with (

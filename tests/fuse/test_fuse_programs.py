@@ -43,9 +43,9 @@ def needs(*programs: str) -> pytest.MarkDecorator:
 
 
 @pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.soak)])
-def source_tree(scratch: Path, request: pytest.FixtureRequest) -> Path:
+def source_tree(module_home: Path, request: pytest.FixtureRequest) -> Path:
     """So many files with symbolic links, hard links, xattrs, odd modes, owners, names and times; on a local disk."""
-    tree = scratch / f"source-{request.param}"
+    tree = module_home / f"source-{request.param}"
     for number in range(request.param):
         folder = tree / f"d{number % 25}" / f"e{number % 7}"
         folder.mkdir(parents=True, exist_ok=True)

@@ -18,11 +18,9 @@ from tests.waiting import wait_for
 
 
 @pytest.fixture(scope="module")
-def mounts(scratch: Path) -> Iterator[tuple[Path, Path]]:
+def mounts(module_home: Path) -> Iterator[tuple[Path, Path]]:
     """Two mounts of a volume with a trash."""
-    home = scratch / "trash"
-    home.mkdir()
-    with Cluster(home) as cluster:
+    with Cluster(module_home) as cluster:
         cluster.start("--trash-days", "1")
         one, two = cluster.mount("one"), cluster.mount("two")
         one.chmod(0o777)

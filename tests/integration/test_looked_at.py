@@ -223,10 +223,8 @@ CHANGES: Final = (
 
 
 @pytest.fixture(scope="module")
-def mounts(scratch: Path) -> Iterator[list[Path]]:
-    home = scratch / "looked-at"
-    home.mkdir()
-    with Cluster(home) as cluster:
+def mounts(module_home: Path) -> Iterator[list[Path]]:
+    with Cluster(module_home) as cluster:
         cluster.start()
         cluster.mount_prefix = (sys.executable, str(Path(slow_steps.__file__)))
         yield [cluster.mount(name) for name in ("one", "two", "three")]

@@ -75,10 +75,8 @@ def pairs() -> Iterator[ParameterSet]:
 
 
 @pytest.fixture(scope="module")
-def stage(scratch: Path) -> Iterator[Stage]:
-    home = scratch / "pairs"
-    home.mkdir()
-    with Stage(home) as running:
+def stage(module_home: Path) -> Iterator[Stage]:
+    with Stage(module_home) as running:
         running.start()
         yield running
 

@@ -60,8 +60,8 @@ class Site:
 
 
 @pytest.fixture(scope="module")
-def site(scratch: Path, server: int) -> Iterator[Site]:
-    (home := scratch / f"transfer-{server}").mkdir()
+def site(module_home: Path, server: int) -> Iterator[Site]:
+    (home := module_home / f"transfer-{server}").mkdir()
     with closing(Lake(server)) as store, Cluster(home, store=store.url("store"), env=CREDENTIALS) as cluster:
         cluster.start_mounted("--cache-size", 0)
         yield Site(cluster, store)
