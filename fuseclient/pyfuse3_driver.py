@@ -158,14 +158,14 @@ class Adapter(pyfuse3.Operations):
         return made
 
     def _entry(self, attr: Attr) -> Any:
-        self._forget_old_acls(attr.ino)
-        self.nodes.add(attr.ino)
+        self._refer(attr.ino)
         return self._attributes(attr)
 
-    def _forget_old_acls(self, ino: int) -> None:
-        """This driver does not track names, so any name may be a new one."""
+    def _refer(self, ino: int) -> None:
+        """The kernel gets a name for this inode."""
         if self.enable_acl:
-            self.notifications.forget_acls(ino)
+            self.notifications.forget_old_acls((ino,))
+        self.nodes.add(ino)
 
     def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
         number = self._next_handle
@@ -353,8 +353,7 @@ class Adapter(pyfuse3.Operations):
             if not pyfuse3.readdir_reply(token, item.name, attributes, item.cookie):
                 return
             if not dots:
-                self._forget_old_acls(item.ino)
-                self.nodes.add(item.ino)
+                self._refer(item.ino)
 
     async def releasedir(self, fh: int) -> None:
         handle = self._handle(fh)

@@ -172,7 +172,7 @@ class KernelNotifier:
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
         self.may_cache = True
-        self.has_missed = False  # the mount may have missed changes of inodes that the kernel still has
+        self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
         self._counting = threading.Lock()  # several threads update the counters
         self.sent = 0  # messages written by the threads
@@ -205,15 +205,19 @@ class KernelNotifier:
         if and_pages or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
-    def forget_acls(self, ino: int) -> None:
-        """Call this before the kernel gets a further name for an inode. It keeps ACLs without a lifetime, and drops them when
-        it looks up a name again or asks for attributes. A new name renews the attributes without either (fs/fuse/dir.c)."""
-        if ino in self._nodes:
-            if self.has_missed and self._nodes.is_exact:
-                self._forget_attributes(self._nodes.nodeid(ino))
-        elif self.has_inherited:
-            with contextlib.suppress(OSError):  # most often, the kernel does not have it
-                self._channel.send(inval_inode(ino, data=False))
+    def forget_old_acls(self, inodes: Iterable[int]) -> None:
+        """Call this before the kernel gets names for these inodes. It keeps ACLs without a lifetime, and drops them when it
+        looks up a name again or asks for attributes. A further name renews the attributes without either (fs/fuse/dir.c).
+
+        No drop of pages may follow. It would overtake the GETATTR of the same system call, and the kernel would keep the old
+        size."""
+        for ino in inodes if self.old_acls or self.has_inherited else ():
+            is_old = ino in self.old_acls or (self.has_inherited and ino not in self._nodes)
+            if is_old and not self.ends.is_deferred(ino):  # a round ends with an invalidation
+                self.old_acls.discard(ino)
+                self.changed_here(ino)
+                with contextlib.suppress(OSError):  # the kernel does not have the inode
+                    self._channel.send(inval_inode(ino, data=False))
 
     def changed_here(self, ino: int) -> None:
         """Call this before an answer that changes a file and does not give its size. The kernel will ignore the end of the file
@@ -256,7 +260,7 @@ class KernelNotifier:
 
     def expire_names(self) -> None:
         self.invalidated.mark_all()
-        self.has_missed = True
+        self.old_acls = set(self._nodes)
         for directory in [self._nodes.root] if self._dentries is None else self._dentries.cached_directories():
             self._expire_names(directory)
 

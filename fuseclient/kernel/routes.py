@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
-from keelfs.client.attr import Attr, nlink_of
+from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
 from keelfs.client.operations import (
@@ -413,6 +413,8 @@ def _done(port: Port, unique: int, ino: int, r: Any, value: None) -> Reply:
 def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
     chosen = port.replies_in(parent)
+    if port.operations.acl:
+        port.notifier.forget_old_acls((attr.ino,))
     port.nodes.add(attr.ino)
     if port.tracks_names and name not in _NO_NAMES:
         port.dentries.add(parent, ((name, attr),), chosen.entry_ttl_s)
@@ -429,18 +431,8 @@ def _entry(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     return _naming(port, ino, r.name, attr).entry(unique, port.nodes.nodeid(attr.ino), attr)
 
 
-def _forget_old_acls(port: Port, parent: int, entries: Iterable[tuple[bytes, Attr]]) -> None:
-    """For names that the kernel may not have. It can evict one name of a file with several, and keep the inode."""
-    if port.notifier.has_missed and port.operations.acl:
-        for name, attr in entries:
-            known = port.dentries.get(parent, name)
-            if known is None or known[0] != attr.ino or (nlink_of(attr) > 1 and replies.is_file(attr)):
-                port.notifier.forget_acls(attr.ino)
-
-
 def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
-        _forget_old_acls(port, ino, ((r.name, attr),))
         return _entry(port, unique, ino, r, attr)
     port.dentries.remove(ino, r.name)
     return port.replies.absent(unique)
@@ -461,7 +453,6 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
 
 def _created(port: Port, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
     attr, file = value
-    _forget_old_acls(port, ino, ((r.name, attr),))  # the file may have existed
     return _naming(port, ino, r.name, attr).created(unique, port.nodes.nodeid(attr.ino), attr, file)
 
 
@@ -552,8 +543,10 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
-    _forget_old_acls(port, ino, listing.referenced)
-    port.nodes.add_all([attr.ino for _, attr in listing.referenced])
+    inodes = [attr.ino for _, attr in listing.referenced]
+    if port.operations.acl:
+        port.notifier.forget_old_acls(inodes)
+    port.nodes.add_all(inodes)
     if port.tracks_names:
         port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)
     return replies.body(unique, listing.body)

@@ -79,7 +79,7 @@ class RecordingDriver(KernelDriver):
         self._continues = continues
         if not continues:
             return
-        self._notifier.has_missed = self._notifier.has_inherited = True
+        self._notifier.has_inherited = True
         write = self._routes[Opcode.WRITE]
         self._write_data = write.call
         self._routes[Opcode.WRITE] = dataclasses.replace(write, call=self._write_once)
@@ -87,6 +87,7 @@ class RecordingDriver(KernelDriver):
             for unique, (opcode, _) in self._recorded.tries.items():
                 self._connection.refuse(unique, is_lookup=opcode == Opcode.LOOKUP)
         self._port.nodes.add_all(ino for volume in self._tree for ino in volume.records.inherited_inodes)
+        self._notifier.old_acls.update(self._port.nodes)
 
     async def serve(self) -> None:
         asyncio.get_running_loop().call_soon(self._receive_resent)
@@ -130,6 +131,7 @@ class RecordingDriver(KernelDriver):
         opcode, unique, nodeid = _unpack_start(self._buffer)
         if self._continues and nodeid > p.ROOT_ID and nodeid not in self._port.nodes:
             self._port.nodes.add(nodeid)  # the kernel has it from an earlier worker
+            self._notifier.old_acls.add(nodeid)
         if opcode in _CHANGING:
             self._recorded.begin(unique & _NUMBER)
         if unique & p.UNIQUE_RESEND and opcode in self._routes:
