@@ -229,11 +229,11 @@ def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("tenth", range(10))
-def test_a_million_calls(cluster: Cluster, here: Path, second: Path, tenth: int) -> None:
+@pytest.mark.parametrize("hundredth", range(100))
+def test_a_million_calls(cluster: Cluster, here: Path, second: Path, hundredth: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)
-    for number in range(50):
-        base = (0, AWAY - ROOM // 2)[number % 2]
+    for number in range(5):
+        base = (0, AWAY - ROOM // 2)[(hundredth + number) % 2]
         name = f"f{number}"
         Fsx([here / name], seed(), base, reopen=False).run(1600)
         os.unlink(here / name)
