@@ -164,7 +164,7 @@ class Adapter(pyfuse3.Operations):
     def _refer(self, ino: int) -> None:
         """The kernel gets a name for this inode."""
         if self.enable_acl:
-            self.notifications.forget_old_acls((ino,))
+            self.notifications.drop_old_acls((ino,))
         self.nodes.add(ino)
 
     def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
@@ -191,7 +191,7 @@ class Adapter(pyfuse3.Operations):
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         gone = self.nodes.forget(inode_list)
         if gone:
-            self.notifications.ends.forget(gone)
+            self.notifications.forget(gone)
             self._operations.forget(gone)
 
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:

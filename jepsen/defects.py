@@ -263,13 +263,13 @@ def closes_too_early() -> None:
     """A mount answers fsync and close before the data is stored; that is done a moment later."""
     from keelfs.client.files.file_io import FileIo
 
-    original = FileIo._store_in_background
+    original = FileIo._store_remaining
 
     async def later(io: Any, file: Any) -> None:
         await asyncio.sleep(_LATER_S)
         await original(io, file)
 
-    patch(FileIo, flush=lambda *_: None, fsync=lambda *_: None, _store_in_background=later)
+    patch(FileIo, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=later)
 
 
 def acknowledges_too_early() -> None:

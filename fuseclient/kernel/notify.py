@@ -205,7 +205,14 @@ class KernelNotifier:
         if and_pages or nodeid in self.ends.old_sizes:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
-    def forget_old_acls(self, inodes: Iterable[int]) -> None:
+    def forget(self, inodes: Sequence[int]) -> None:
+        """The kernel has evicted these inodes."""
+        if self.ends.old_sizes:
+            self.ends.forget(inodes)
+        if self.old_acls:
+            self.old_acls.difference_update(inodes)
+
+    def drop_old_acls(self, inodes: Iterable[int]) -> None:
         """Call this before the kernel gets names for these inodes. It keeps ACLs without a lifetime, and drops them when it
         looks up a name again or asks for attributes. A further name renews the attributes without either (fs/fuse/dir.c).
 

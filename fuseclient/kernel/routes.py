@@ -114,8 +114,7 @@ class Port:
         if gone:
             if self.set_id:
                 self.set_id.difference_update(gone)
-            if self.notifier.ends.old_sizes:
-                self.notifier.ends.forget(gone)
+            self.notifier.forget(gone)
             self.dentries.forgot(len(gone))
             self.operations.forget(gone)
 
@@ -414,7 +413,7 @@ def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
     chosen = port.replies_in(parent)
     if port.operations.acl:
-        port.notifier.forget_old_acls((attr.ino,))
+        port.notifier.drop_old_acls((attr.ino,))
     port.nodes.add(attr.ino)
     if port.tracks_names and name not in _NO_NAMES:
         port.dentries.add(parent, ((name, attr),), chosen.entry_ttl_s)
@@ -545,7 +544,7 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
     listing = chosen.directory_plus(items, r.size)
     inodes = [attr.ino for _, attr in listing.referenced]
     if port.operations.acl:
-        port.notifier.forget_old_acls(inodes)
+        port.notifier.drop_old_acls(inodes)
     port.nodes.add_all(inodes)
     if port.tracks_names:
         port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)

@@ -72,7 +72,7 @@ def test_old_acls_are_dropped_once_and_without_pages(listener: Listener) -> None
     notifier = listener.notifier
     notifier.ends.changed(20, 4096)
     notifier.expire_names()
-    notifier.forget_old_acls([20, 20, 5000])
+    notifier.drop_old_acls([20, 20, 5000])
     assert not notifier.pages.busy
     listener.channel.send(b"the end")
     assert listener.messages(2) == [notify.inval_inode(20, data=False), b"the end"]

@@ -121,7 +121,7 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
 
 @pytest.mark.soak
 def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(two_groups: Cluster) -> None:
-    name, other = attach(two_groups), attach(two_groups)
+    name, other = attach(two_groups, "", "--backup-interval", 0), attach(two_groups)  # a backup would claim the store
     ours, theirs = (
         next(Path(urlsplit(f"{two_groups.store}{one}").path).rglob(Path(record_key("v")).name)) for one in (name, other)
     )
@@ -132,6 +132,7 @@ def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_own
             mount.die_after(step)
             refusal = errno_of(os.mkdir, mount.path / name / "d")
             has_died = mount.spare()
+        assert ours.read_bytes() == theirs.read_bytes(), "something has claimed the store"
         assert refusal, f"after a death at step {step}"
         if not has_died:
             return

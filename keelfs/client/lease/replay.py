@@ -154,7 +154,7 @@ class Replay:
         kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
         self._occupied |= kept
         self._exposed.update(kept.values())
-        for parent, _ in kept:
+        for parent, _ in kept if request.rename.parent != request.rename.parent2 else ():
             await self._learn(parent)
             self._shielding.update(self._way_up(parent))
         return kept
