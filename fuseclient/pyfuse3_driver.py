@@ -153,19 +153,13 @@ class Adapter(pyfuse3.Operations):
         made.generation = f.data_version if stat.S_ISDIR(f.mode) else 0  # see kernel/replies.py
         made.entry_timeout = self._entry_ttl_s
         made.attr_timeout = 0 if is_set_id(attr) or attr.inode_flags & JUNCTION else self._operations.attr_ttl_s
-        if not self.notifications.may_cache:
+        if not self.notifications.may_cache or (self.enable_acl and self.notifications.has_old_acls(attr.ino)):
             made.entry_timeout = made.attr_timeout = 0
         return made
 
     def _entry(self, attr: Attr) -> Any:
-        self._refer(attr.ino)
+        self.nodes.add(attr.ino)
         return self._attributes(attr)
-
-    def _refer(self, ino: int) -> None:
-        """The kernel gets a name for this inode."""
-        if self.enable_acl:
-            self.notifications.drop_old_acls((ino,))
-        self.nodes.add(ino)
 
     def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
         number = self._next_handle
@@ -231,6 +225,7 @@ class Adapter(pyfuse3.Operations):
     # --- attributes
 
     async def getattr(self, inode: int, ctx: Any) -> Any:
+        self.notifications.old_acls.discard(inode)
         attr = await self._ask("getattr", self.nodes.ino(inode), None)
         await self._dropped(attr.ino)
         return self._attributes(attr)
@@ -353,7 +348,7 @@ class Adapter(pyfuse3.Operations):
             if not pyfuse3.readdir_reply(token, item.name, attributes, item.cookie):
                 return
             if not dots:
-                self._refer(item.ino)
+                self.nodes.add(item.ino)
 
     async def releasedir(self, fh: int) -> None:
         handle = self._handle(fh)

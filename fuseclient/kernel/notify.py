@@ -68,6 +68,12 @@ def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
     return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.INVAL_ENTRY, 0) + out
 
 
+def store_nothing(nodeid: int) -> bytes:
+    """A notification without effect, which fails if the kernel does not have the inode."""
+    out = p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0)
+    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.STORE, 0) + out
+
+
 class Channel(Protocol):
     """Takes notifications to the kernel. Several threads use it."""
 
@@ -212,19 +218,16 @@ class KernelNotifier:
         if self.old_acls:
             self.old_acls.difference_update(inodes)
 
-    def drop_old_acls(self, inodes: Iterable[int]) -> None:
-        """Call this before the kernel gets names for these inodes. It keeps ACLs without a lifetime, and drops them when it
-        looks up a name again or asks for attributes. A further name renews the attributes without either (fs/fuse/dir.c).
+    def has_old_acls(self, ino: int) -> bool:
+        """Whether the kernel may have outdated ACLs of an inode. It keeps them without a lifetime, and drops them when it looks
+        up a name again or asks for attributes (fs/fuse/dir.c). So the inode gets no lifetimes until it has asked.
 
-        No drop of pages may follow. It would overtake the GETATTR of the same system call, and the kernel would keep the old
-        size."""
-        for ino in inodes if self.old_acls or self.has_inherited else ():
-            is_old = ino in self.old_acls or (self.has_inherited and ino not in self._nodes)
-            if is_old and not self.ends.is_deferred(ino):  # a round ends with an invalidation
-                self.old_acls.discard(ino)
-                self.changed_here(ino)
-                with contextlib.suppress(OSError):  # the kernel does not have the inode
-                    self._channel.send(inval_inode(ino, data=False))
+        An invalidation would not do: the kernel would ignore the owner and the size in the answers that are under way."""
+        if self.has_inherited and ino not in self._nodes:
+            with contextlib.suppress(OSError):  # the kernel does not have the inode
+                self._channel.send(store_nothing(ino))
+                self.old_acls.add(ino)
+        return ino in self.old_acls
 
     def changed_here(self, ino: int) -> None:
         """Call this before an answer that changes a file and does not give its size. The kernel will ignore the end of the file

@@ -78,6 +78,7 @@ class Notify(enum.IntEnum):
 
     INVAL_INODE = 2
     INVAL_ENTRY = 3
+    STORE = 4
     RESEND = 7  # since 7.40
 
 
@@ -207,4 +208,5 @@ BACKING_ID: Final = struct.Struct("<I")
 
 # notifications: the part after the header
 NOTIFY_INVAL_INODE_OUT: Final = struct.Struct("<Qqq")  # nodeid off len
+NOTIFY_STORE_OUT: Final = struct.Struct("<QQI4x")  # nodeid offset size
 NOTIFY_INVAL_ENTRY_OUT: Final = struct.Struct("<QII")  # parent namelen flags; then the name and a NUL

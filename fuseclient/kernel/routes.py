@@ -97,6 +97,11 @@ class Port:
     def replies(self) -> Replies:
         return self._usual if self.notifier.may_cache and not self.is_doubtful else self._uncached
 
+    @property
+    def doubts_acls(self) -> bool:
+        """Whether `KernelNotifier.has_old_acls` can be true for any inode."""
+        return bool(self.notifier.old_acls or self.notifier.has_inherited) and self.operations.acl
+
     def replies_in(self, directory: int) -> Replies:
         """The replies that give the kernel names of this directory."""
         usual = self.replies
@@ -211,6 +216,7 @@ _NOT_A_CHANGE: Final = ~(p.FATTR_FH | p.FATTR_LOCKOWNER)
 
 
 def _getattr(port: Port, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
+    port.notifier.old_acls.discard(ino)
     if r.getattr_flags & p.GETATTR_FH:
         return port.operations.attributes.getattr(ino, r.fh)
     found = port.operations.attributes.getattr(ino, None)
@@ -251,6 +257,7 @@ def _setattr(port: Port, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
 
 
 def _statx(port: Port, ino: int, r: codec.Statx, caller: Caller) -> Any:
+    port.notifier.old_acls.discard(ino)
     return port.operations.attributes.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
 
 
@@ -411,9 +418,7 @@ def _done(port: Port, unique: int, ino: int, r: Any, value: None) -> Reply:
 
 def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
-    chosen = port.replies_in(parent)
-    if port.operations.acl:
-        port.notifier.drop_old_acls((attr.ino,))
+    chosen = (port.doubtful() if port.doubts_acls and port.notifier.has_old_acls(attr.ino) else port).replies_in(parent)
     port.nodes.add(attr.ino)
     if port.tracks_names and name not in _NO_NAMES:
         port.dentries.add(parent, ((name, attr),), chosen.entry_ttl_s)
@@ -540,12 +545,11 @@ def _listing(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[D
 def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     if port.pages.busy:  # leave out attributes that must wait: a program that needs them causes a lookup
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
+    if port.doubts_acls:
+        items = [item._replace(attr=None) if item.attr and port.notifier.has_old_acls(item.ino) else item for item in items]
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
-    inodes = [attr.ino for _, attr in listing.referenced]
-    if port.operations.acl:
-        port.notifier.drop_old_acls(inodes)
-    port.nodes.add_all(inodes)
+    port.nodes.add_all([attr.ino for _, attr in listing.referenced])
     if port.tracks_names:
         port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)
     return replies.body(unique, listing.body)

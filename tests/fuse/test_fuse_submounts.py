@@ -6,11 +6,13 @@ The kernel detaches them without a word when it drops a name, and their programs
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +21,7 @@ from keelfs.core.inode import acl
 from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
 from tests.cluster import DURABILITY, Cluster, keelfs
 from tests.fuse.test_fuse_grants import Team, error_of
+from tests.fuse.users import User, refusal_to
 from tests.takeover.held import Held, mounted
 from tests.waiting import let_pass, wait_for
 
@@ -113,6 +116,7 @@ def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
 def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here: Path, fault: str, reach: str) -> None:
     """The kernel keeps its names and inodes for the sake of submounts. Under a new name, it went on using the cached ACL."""
     entries = [(acl.USER_OBJ, 6), (acl.USER, 4, 2000), (acl.GROUP_OBJ, 0), (acl.MASK, 4), (acl.OTHER, 0)]
+    here.chmod(0o755)
     (here / "old").touch()
     os.setxattr(here / "old", acl.ACCESS, acl.encode(tuple(acl.AclEntry(*entry) for entry in entries)))
     held = Held(cluster, "acl")
@@ -125,12 +129,18 @@ def test_an_inode_that_outlasts_a_fault_keeps_no_old_acl(cluster: Cluster, here:
             cluster.server.kill()
             cluster.server.start()
         os.statvfs(top)
-        os.removexattr(here / "old", acl.ACCESS)
+        os.removexattr(here / "old", acl.ACCESS)  # the mode stays 0640
         (here / "old").rename(here / "new")
         if reach == "listing":
             os.listdir(top)
+        assert refusal_to(User(2000, 2000), (top / "new").read_bytes) == errno.EACCES
         with pytest.raises(OSError, match="No data"):
             os.getxattr(top / "new", acl.ACCESS)
+        os.chown(here / "new", 2000, 2000)
+        cluster.server.kill()
+        cluster.server.start()
+        os.listdir(top.parent)
+        assert not refusal_to(User(2000, 2000), partial(os.chmod, top / "new", 0o600)), "the lookup has brought the new owner"
 
 
 def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import threading
@@ -12,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from keelfs.core.inode import acl
 from tests.cluster import Cluster
+from tests.fuse.users import User, refusal_to
 from tests.waiting import wait_for
 
 ROUNDS = 30
@@ -206,6 +209,23 @@ def test_links_attributes_and_directories_are_seen_at_once_too(here: Path, there
         assert os.listdir(other / name) == []
         (other / name).rmdir()
         assert not (mine / name).exists()
+
+
+@pytest.mark.parametrize("how", ["chmod", "chown", "setfacl"])
+def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Path, there: Path, how: str) -> None:
+    """The kernel checks the owner that it has cached, without asking again."""
+    opened = acl.encode(tuple(acl.AclEntry(tag, 6) for tag in (acl.USER_OBJ, acl.GROUP_OBJ, acl.OTHER)))
+    (here / "f").touch(0o600)
+    os.chown(here / "f", 2000, 2000)
+    with open(here / "f", "rb") as file:
+        os.chown(there / "f", 3000, 3000)
+        change = {
+            "chmod": partial(os.fchmod, file.fileno(), 0o666),
+            "chown": partial(os.fchown, file.fileno(), 2000, -1),
+            "setfacl": partial(os.setxattr, file.fileno(), acl.ACCESS, opened),
+        }[how]
+        assert refusal_to(User(2000, 2000), change) == errno.EPERM
+    assert ((there / "f").stat().st_uid, (there / "f").stat().st_mode & 0o777) == (3000, 0o600)
 
 
 def test_a_reader_gets_no_zeros_beyond_the_end_of_a_file_that_another_mount_has_shortened(

@@ -67,17 +67,6 @@ def test_a_late_drop_spares_a_name_that_the_kernel_has_looked_up_again(listener:
     assert notify.inval_entry(9, b"a", 1) in listener.messages(2)
 
 
-def test_old_acls_are_dropped_once_and_without_pages(listener: Listener) -> None:
-    """A later drop of pages made the kernel ignore the new size, and copy_file_range stopped at the old one."""
-    notifier = listener.notifier
-    notifier.ends.changed(20, 4096)
-    notifier.expire_names()
-    notifier.drop_old_acls([20, 20, 5000])
-    assert not notifier.pages.busy
-    listener.channel.send(b"the end")
-    assert listener.messages(2) == [notify.inval_inode(20, data=False), b"the end"]
-
-
 def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
     """Otherwise a failed lookup would detach the mounts on it."""
     listener.notifier.expire_entry(9, b"a")

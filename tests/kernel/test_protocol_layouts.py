@@ -65,6 +65,7 @@ STRUCTS = [
         "flags2",
     ),
     (p.NOTIFY_INVAL_INODE_OUT, "fuse_notify_inval_inode_out", "ino off len"),
+    (p.NOTIFY_STORE_OUT, "fuse_notify_store_out", "nodeid offset size"),
     (p.NOTIFY_INVAL_ENTRY_OUT, "fuse_notify_inval_entry_out", "parent namelen flags"),
 ]
 #: layouts that are a struct's beginning; what follows is put behind them

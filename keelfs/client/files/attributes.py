@@ -11,25 +11,29 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import stat
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final, Protocol, TypeVar
 
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
 from keelfs.client.files.file_io import FileIo
 from keelfs.client.files.idle_changes import IdleChanges
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable
+from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, acts_as_owner, is_capable
 from keelfs.client.operations import (
     FATTR_CTIME,
+    FATTR_GID,
     FATTR_KILL_SUIDGID,
     FATTR_MODE,
     FATTR_MTIME,
     FATTR_MTIME_NOW,
     FATTR_SIZE,
+    FATTR_UID,
     FIXED_FL,
     KNOWN_FL,
     AttrChanges,
@@ -44,6 +48,7 @@ from keelfs.protos import wide_times
 T = TypeVar("T")
 
 #: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
+_SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 _SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
 _TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
 
@@ -148,6 +153,10 @@ class Attributes:
             if caller.uid != attr.fields.uid and not is_capable(caller, CAP_CHOWN):
                 return attr
             valid = FATTR_KILL_SUIDGID
+        if caller.uid and valid & (FATTR_UID | FATTR_GID):
+            await self._require_owner(ino, caller, CAP_CHOWN)
+        elif caller.uid and valid & FATTR_MODE:
+            await self._require_owner(ino, caller, CAP_FOWNER, changes.mode)
         request = pb.Request()
         change = request.setattr  # filled in place: nested constructors take three times as long
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
@@ -163,6 +172,16 @@ class Attributes:
         if file is None:
             return deferred or await self._send(request)
         return file.local(deferred or await self._change_open(file, request, caller))
+
+    async def _require_owner(self, ino: int, caller: Caller, capability: int, mode: int | None = None) -> None:
+        """Repeat the kernel's check with the present owner: another mount may have given the file away. A new `mode` that only
+        clears set-id bits is allowed, because the kernel asks for that in the name of any writer."""
+        if self._cache.kernel is None or caller.enforce:
+            return
+        attr = await result_of(self.getattr(ino, None))
+        only_clears = mode is not None and (mode ^ attr.fields.mode) & 0o7777 & ~(attr.fields.mode & _SET_ID) == 0
+        if not (only_clears or acts_as_owner(attr, caller, capability)):
+            raise FsError(errno.EPERM, "the file has another owner now")
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
         change = request.setattr
@@ -298,6 +317,8 @@ class Attributes:
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
+        if caller.uid and name in ACL_NAMES:
+            await self._require_owner(ino, caller, CAP_FOWNER)
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
             await self._store_meanwhile(self._files[ino])
         cred = cred_of(caller)
@@ -307,6 +328,8 @@ class Attributes:
     async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
+        if caller.uid and name in ACL_NAMES:
+            await self._require_owner(ino, caller, CAP_FOWNER)
         change = pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller))
         await self._change_xattr(ino, pb.Request(removexattr=change))
 

@@ -1,8 +1,9 @@
 """Permission checks that the kernel does not make.
 
-There are two. When a create finds an existing file, the kernel has checked only the directory. So permission bits are checked
+There are three. When a create finds an existing file, the kernel has checked only the directory. So permission bits are checked
 here; for a file that may have an ACL the server is asked, with the caller's groups. And inode flags are unknown to the kernel
-of a FUSE mount. Everything else is checked by default_permissions.
+of a FUSE mount. Before a change of permissions, it checks the owner that it has cached, however old that is. Everything else is
+checked by default_permissions.
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
@@ -82,6 +83,21 @@ def _has_all_users(pid: int) -> bool:
 def is_capable(caller: Caller, capability: int) -> bool:
     """Whether the request has this capability."""
     return bool(capabilities_of(caller.pid) >> capability & 1) or is_lent_root(caller)
+
+
+def acts_as_owner(attr: Attr, caller: Caller, capability: int) -> bool:
+    """Whether the caller owns the file, or has this capability in a user namespace that maps the owner (user_namespaces(7))."""
+    owner = attr.fields.uid
+    if caller.uid in (owner, 0):
+        return True
+    if not int(_status_of(caller.pid).get("CapEff", "0"), 16) >> capability & 1:
+        return False
+    try:
+        ranges = [[int(word) for word in line.split()] for line in Path(f"/proc/{caller.pid}/uid_map").read_text().splitlines()]
+    except OSError:
+        return False
+    # The second column has this process's IDs, unless the caller is in the same namespace.
+    return is_capable(caller, capability) or any(first <= owner < first + count for _, first, count in ranges)
 
 
 def keeps_set_id(caller: Caller) -> bool:
