@@ -9,7 +9,7 @@ A READ keeps its pages locked, so a drop of pages that has overtaken it cannot e
 therefore trusts no short READ, nor one that a change on this mount has overtaken, and begins a *round*. For that time it defers
 the file's invalidations, their acknowledgements and the answers with its attributes. A round has three steps:
 1. The driver refuses each short READ. The kernel's first try is a read-ahead, whose error no program sees, and the kernel
-   repeats it. The driver holds the repetitions until it has them all, or one with the real end.
+   repeats it page by page. The driver holds the repetitions until it has them all, or one with the real end.
 2. It answers the one with the lowest end, which nothing can have overtaken, and waits until the kernel has processed that.
 3. It answers the others, which are now beyond the end that the kernel knows.
 A repetition that misses its round is refused again, and on rare occasions a first try is no read-ahead. Then a program gets
@@ -42,6 +42,8 @@ class _Round:
     refused: list[tuple[range, int]] = field(default_factory=list)
     awaited: set[int] = field(default_factory=set)  # those callers, until their repetitions arrive
     held: dict[int, int] = field(default_factory=dict)  # the ends that held repetitions have found, by their offsets
+    #: Callers that have repeated a whole page, and may go on to the next; and whether each was asleep at the last look.
+    advancing: dict[int, bool] = field(default_factory=dict)
     end: int | None = None  # of the one READ that was answered
     caller: int = 0  # of that READ
     is_learnt: bool = False  # the kernel has processed that answer
@@ -49,10 +51,16 @@ class _Round:
     def receive(self, offset: int, pid: int) -> bool:
         """Stop awaiting or holding a READ. Returns whether it is a repetition."""
         self.held.pop(offset, None)
+        self.advancing.pop(pid, None)
         repeated = {caller for refused, caller in self.refused if offset in refused}
         if repeated:
             self.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
         return bool(repeated)
+
+    def watch_advancing(self) -> None:
+        """Forget the callers that were asleep at two looks. If one had sent another READ, the driver would have got it."""
+        states = [(pid, was_asleep, not is_busy(pid)) for pid, was_asleep in self.advancing.items()]
+        self.advancing = {pid: is_asleep for pid, was_asleep, is_asleep in states if not (was_asleep and is_asleep)}
 
 
 class FileEnds:
@@ -87,6 +95,8 @@ class FileEnds:
         current = self._rounds.get(nodeid)
         is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
+            if current is not None and is_repetition and pid:
+                current.advancing[pid] = False
             return True
         has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
         if end >= old_size or (has_real_end and not is_dropping):
@@ -124,7 +134,8 @@ class FileEnds:
         looked, current.looked = current.looked, loop.create_future()
         looked.set_result(None)
         if current.end is None:
-            is_over = not (current.awaited or current.held)
+            current.watch_advancing()
+            is_over = not (current.awaited or current.held or current.advancing)
             if is_overdue:  # nobody has waited for those read-aheads. READs that were held for their sake get another step
                 is_over = not (current.awaited and current.held)
                 current.awaited.clear()

@@ -23,7 +23,6 @@ Each inode or name is queued once, so what the kernel holds bounds the queues.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
 import threading
@@ -69,7 +68,7 @@ def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
 
 
 def store_nothing(nodeid: int) -> bytes:
-    """A notification without effect, which fails if the kernel does not have the inode."""
+    """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
     out = p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0)
     return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.STORE, 0) + out
 
@@ -224,9 +223,12 @@ class KernelNotifier:
 
         An invalidation would not do: the kernel would ignore the owner and the size in the answers that are under way."""
         if self.has_inherited and ino not in self._nodes:
-            with contextlib.suppress(OSError):  # the kernel does not have the inode
+            try:
                 self._channel.send(store_nothing(ino))
-                self.old_acls.add(ino)
+            except OSError as failure:  # newer kernels answer EINVAL for a directory that they have
+                if failure.errno == errno.ENOENT:
+                    return False
+            self.old_acls.add(ino)
         return ino in self.old_acls
 
     def changed_here(self, ino: int) -> None:

@@ -228,6 +228,15 @@ def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Pat
     assert ((there / "f").stat().st_uid, (there / "f").stat().st_mode & 0o777) == (3000, 0o600)
 
 
+def test_an_owner_gets_no_setgid_bit_for_a_group_that_another_mount_has_chosen(here: Path, there: Path) -> None:
+    (here / "f").touch(0o755)
+    os.chown(here / "f", 2000, 2000)
+    with open(here / "f", "rb") as file:
+        os.chown(there / "f", -1, 3000)
+        assert not refusal_to(User(2000, 2000), partial(os.fchmod, file.fileno(), 0o2755))
+    assert (here / "f").stat().st_mode & 0o7777 == 0o755
+
+
 def test_a_reader_gets_no_zeros_beyond_the_end_of_a_file_that_another_mount_has_shortened(
     cluster: Cluster, here: Path, there: Path
 ) -> None:

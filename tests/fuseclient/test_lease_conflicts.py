@@ -335,6 +335,16 @@ async def test_nothing_that_relies_on_a_refused_chmod_is_applied(
         assert await set_aside(both) == {place: MINE}
 
 
+async def test_a_chmod_that_narrows_access_is_applied_after_a_refused_one(both: Scene) -> None:
+    async with both.away():
+        await chmod(both.one, "d/f", 0o600)
+        await chmod(both.one, "d", 0o750)
+        async with meanwhile(both):
+            await chmod(both.two, "d/f", 0o664)
+    await answer(both.one.meta.drained())
+    assert stat.S_IMODE((await both.two.find("d")).fields.mode) == 0o750
+
+
 async def test_buffered_data_that_relies_on_a_refused_chmod_is_set_aside(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """The session lasts, so only the replay can keep the data from being committed later."""
     one, journal = both.one, both.one.meta.router.journal

@@ -237,7 +237,8 @@ def test_a_file_that_changes_during_every_read_shows_no_zeros_beyond_its_new_end
         change(mnt, ino, b"y" * size)
         acknowledge(mnt, ino)
         mnt.toy.read = overtaken
-        assert pread(reader.fileno(), old_size, 0) == b"y" * size
+        found = pread(reader.fileno(), old_size, 0)
+        assert found == b"y" * size, found if isinstance(found, int) else f"{len(found)} bytes, {found.count(0)} zeros"
     acknowledge(mnt, ino)
 
 

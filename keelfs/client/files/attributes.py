@@ -24,7 +24,7 @@ from keelfs.client.files.idle_changes import IdleChanges
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, acts_as_owner, is_capable
+from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable, owner_cred
 from keelfs.client.operations import (
     FATTR_CTIME,
     FATTR_GID,
@@ -153,10 +153,6 @@ class Attributes:
             if caller.uid != attr.fields.uid and not is_capable(caller, CAP_CHOWN):
                 return attr
             valid = FATTR_KILL_SUIDGID
-        if caller.uid and valid & (FATTR_UID | FATTR_GID):
-            await self._require_owner(ino, caller, CAP_CHOWN)
-        elif caller.uid and valid & FATTR_MODE:
-            await self._require_owner(ino, caller, CAP_FOWNER, changes.mode)
         request = pb.Request()
         change = request.setattr  # filled in place: nested constructors take three times as long
         change.ino, change.valid, change.mode, change.uid, change.gid = ino, valid, changes.mode, changes.uid, changes.gid
@@ -168,20 +164,32 @@ class Attributes:
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
         deferred = self._idle.defer(change)
+        if caller.uid and not deferred and valid & (FATTR_MODE | FATTR_UID | FATTR_GID) and not valid & FATTR_SIZE:
+            change.cred.CopyFrom(await self._as_owner(ino, caller, changes))
         file = self._files.get(ino)
         if file is None:
             return deferred or await self._send(request)
         return file.local(deferred or await self._change_open(file, request, caller))
 
-    async def _require_owner(self, ino: int, caller: Caller, capability: int, mode: int | None = None) -> None:
-        """Repeat the kernel's check with the present owner: another mount may have given the file away. A new `mode` that only
-        clears set-id bits is allowed, because the kernel asks for that in the name of any writer."""
+    async def _as_owner(self, ino: int, caller: Caller, changes: AttrChanges | None = None) -> pb.Cred:
+        """The credentials for a plain user's change of the owner, the mode or (no `changes`) an ACL. With them, the service
+        repeats the kernel's check: another mount may have changed the owner or the group."""
         if self._cache.kernel is None or caller.enforce:
-            return
+            return cred_of(caller)
         attr = await result_of(self.getattr(ino, None))
-        only_clears = mode is not None and (mode ^ attr.fields.mode) & 0o7777 & ~(attr.fields.mode & _SET_ID) == 0
-        if not (only_clears or acts_as_owner(attr, caller, capability)):
-            raise FsError(errno.EPERM, "the file has another owner now")
+        known, valid = attr.fields, 0 if changes is None else changes.valid
+        mode = changes.mode if changes is not None and valid & FATTR_MODE else known.mode
+        cleared = stat.S_IMODE(known.mode ^ mode)
+        if changes is not None and valid & (FATTR_UID | FATTR_GID):
+            capability, gids = CAP_CHOWN, {known.gid, changes.gid if valid & FATTR_GID else known.gid}
+        elif stat.S_ISREG(known.mode) and cleared and not cleared & ~(known.mode & _SET_ID):
+            return cred_of(caller)  # without KILLPRIV_V2, the kernel clears set-id bits in the name of any writer
+        else:
+            capability, gids = CAP_FOWNER, {known.gid} if mode & stat.S_ISGID else set()
+        keeps_owner = changes is None or not valid & FATTR_UID or changes.uid == known.uid
+        if caller.uid == known.uid and keeps_owner and gids <= {caller.gid} and self._meta.is_leased(ino):
+            return cred_of(caller)  # the check would pass, and other credentials would end the batch (lease/batch.py)
+        return owner_cred(attr, caller, capability, gids) or cred_of(caller)
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
         change = request.setattr
@@ -317,20 +325,17 @@ class Attributes:
     async def setxattr(self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False) -> None:
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
-        if caller.uid and name in ACL_NAMES:
-            await self._require_owner(ino, caller, CAP_FOWNER)
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
             await self._store_meanwhile(self._files[ino])
-        cred = cred_of(caller)
+        cred = await self._as_owner(ino, caller) if caller.uid and name in ACL_NAMES else cred_of(caller)
         change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred, clear_setgid=kill_sgid)
         await self._change_xattr(ino, pb.Request(setxattr=change))
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
-        if caller.uid and name in ACL_NAMES:
-            await self._require_owner(ino, caller, CAP_FOWNER)
-        change = pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller))
+        cred = await self._as_owner(ino, caller) if caller.uid and name in ACL_NAMES else cred_of(caller)
+        change = pb.RemoveXattr(ino=ino, name=name, cred=cred)
         await self._change_xattr(ino, pb.Request(removexattr=change))
 
     async def _change_xattr(self, ino: int, request: pb.Request) -> None:

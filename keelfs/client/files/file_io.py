@@ -326,8 +326,9 @@ class FileIo:
             if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
                 file.losses += file.refusal is None  # nobody has been told yet
                 self._reservation.clean(file.ino)
+                self._cache.misplaced(file.ino)  # while the file still has the size that the kernel knows
                 await file.data.discard()
-                self._cache.misplaced(file.ino)
+                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
 
     def _drop(self, file: OpenFile) -> None:
         if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed

@@ -2,8 +2,8 @@
 
 There are three. When a create finds an existing file, the kernel has checked only the directory. So permission bits are checked
 here; for a file that may have an ACL the server is asked, with the caller's groups. And inode flags are unknown to the kernel
-of a FUSE mount. Before a change of permissions, it checks the owner that it has cached, however old that is. Everything else is
-checked by default_permissions.
+of a FUSE mount. Before a change of permissions, it checks the owner and group that it has cached, however old they are. So the
+service checks them again. Everything else is checked by default_permissions.
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
@@ -14,6 +14,7 @@ process number cannot be reused, and its credentials cannot change.
 from __future__ import annotations
 
 import os
+from collections.abc import Set
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -85,19 +86,30 @@ def is_capable(caller: Caller, capability: int) -> bool:
     return bool(capabilities_of(caller.pid) >> capability & 1) or is_lent_root(caller)
 
 
-def acts_as_owner(attr: Attr, caller: Caller, capability: int) -> bool:
-    """Whether the caller owns the file, or has this capability in a user namespace that maps the owner (user_namespaces(7))."""
-    owner = attr.fields.uid
-    if caller.uid in (owner, 0):
-        return True
-    if not int(_status_of(caller.pid).get("CapEff", "0"), 16) >> capability & 1:
+def is_privileged_over(uid: int, caller: Caller, capability: int) -> bool:
+    """Whether the request has this capability in a user namespace that maps the uid (user_namespaces(7)). Credentials that the
+    process has borrowed, as from overlayfs, count as capable. False if the process is not visible."""
+    status = _status_of(caller.pid)
+    is_borrowed = status.get("Uid", "").split()[3:] not in ([], [str(caller.uid)])
+    if not (is_borrowed or int(status.get("CapEff", "0"), 16) >> capability & 1):
         return False
     try:
-        ranges = [[int(word) for word in line.split()] for line in Path(f"/proc/{caller.pid}/uid_map").read_text().splitlines()]
+        lines = Path(f"/proc/{caller.pid}/uid_map").read_text().splitlines()
     except OSError:
         return False
     # The second column has this process's IDs, unless the caller is in the same namespace.
-    return is_capable(caller, capability) or any(first <= owner < first + count for _, first, count in ranges)
+    ranges = [[int(word) for word in line.split()] for line in lines]
+    return is_capable(caller, capability) or any(first <= uid < first + count for _, first, count in ranges)
+
+
+def owner_cred(attr: Attr, caller: Caller, capability: int, gids: Set[int]) -> pb.Cred | None:
+    """The credentials with which the service repeats the kernel's check of the owner, and of the membership in `gids`. None: a
+    capability allows the change. If the caller's groups are not visible, the kernel's word counts for them."""
+    is_owner = caller.uid == attr.fields.uid
+    if (gids or not is_owner) and is_privileged_over(attr.fields.uid, caller, capability):
+        return None
+    groups = gids & groups_of(caller.pid) if gids and _status_of(caller.pid) else gids
+    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=sorted(groups), enforce=True)
 
 
 def keeps_set_id(caller: Caller) -> bool:

@@ -315,8 +315,10 @@ class Replay:
             draft = copy.draft
         else:
             has_data = kind in _WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
-            is_forbidden = (has_data or _may_reveal(request, kind)) and self._is_file_exposed(attr)
-            is_forbidden |= attr.ino in self._shielding and _may_reveal(request, kind)
+            is_exposed = self._is_file_exposed(attr)
+            is_forbidden = is_exposed and has_data
+            if not is_forbidden and (is_exposed or attr.ino in self._shielding):
+                is_forbidden = await self._may_reveal(request, kind)
             error = _EXPOSED if is_forbidden else await self._try(request)
             if error is None:
                 return
@@ -331,6 +333,21 @@ class Replay:
         self._write(draft, request, kind)
         draft.attr = attr
         draft.resize(attr.fields.size)
+
+    async def _may_reveal(self, request: pb.Request, kind: str) -> bool:
+        """Whether a change may let others read something: more permissions, another owner, the value of an attribute."""
+        if kind != "setattr":
+            return kind in ("setxattr", "removexattr")
+        change = request.setattr
+        if change.valid & (SetAttrValid.UID | SetAttrValid.GID):
+            return True
+        if not change.valid & SetAttrValid.MODE:
+            return False
+        try:
+            mode = Attr((await self._aside_files.ask(getattr=pb.GetAttr(ino=change.ino))).attr).fields.mode
+        except FsError:
+            mode = 0
+        return bool(change.mode & ~mode & (stat.S_IRWXG | stat.S_IRWXO))
 
     def _give_pack_an_owner(self, commit: pb.CommitSlices) -> pb.NewSlice | None:
         """A commit takes the place of its pack's first one, if that was refused. Returns its slice if it is the first."""
@@ -394,15 +411,6 @@ class Replay:
             seen.add(ino)
             ino = names[ino][0]
         return self._reasons[ino] if ino in self._real else ""
-
-
-def _may_reveal(request: pb.Request, kind: str) -> bool:
-    """Whether a change of attributes may let others read something: more permissions, another owner, an attribute's value."""
-    if kind != "setattr":
-        return kind in ("setxattr", "removexattr")
-    change = request.setattr
-    opens = change.valid & SetAttrValid.MODE and change.mode & (stat.S_IRWXG | stat.S_IRWXO)
-    return bool(opens or change.valid & (SetAttrValid.UID | SetAttrValid.GID))
 
 
 async def _part(data: bytes, off: int, length: int) -> bytes:
