@@ -47,8 +47,8 @@ from keelfs.protos import wide_times
 
 T = TypeVar("T")
 
-#: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
 _SET_ID: Final = stat.S_ISUID | stat.S_ISGID
+#: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
 _SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
 _TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
 
