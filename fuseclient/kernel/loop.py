@@ -28,7 +28,7 @@ import functools
 import inspect
 import io
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from mmap import mmap
 from time import monotonic
 from types import CoroutineType
@@ -70,6 +70,7 @@ EXIT_GRACE_S: Final = 5.0
 _LOOK_AGAIN_S: Final = 0.25
 _LOOK_FOR_EXITS_S: Final = 1.0
 _UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
+_ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
 _PAGES_MAX_S: Final = 30.0
 #: From this size on, handing an answer to a thread takes less time than sending it.
 _LONG_ANSWER_BYTES: Final = 256 << 10
@@ -92,6 +93,7 @@ class Pending(NamedTuple):
     pid: int
     port: Port
     tick: int  # of the notifier's `invalidated`, when the wait began
+    omitted_tick: int  # of its omitted invalidations
 
 
 class _AtOnce(list[Buffer]):
@@ -124,6 +126,7 @@ class KernelDriver:
         self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
         self._old_sizes = self._notifier.ends.old_sizes
+        self._invalid = self._notifier.invalid
         self._check_lease = operations.check_lease
         self._read_into(bytearray(BUFFER_BYTES))
         self._routes: dict[int, Route] = {}
@@ -140,6 +143,7 @@ class KernelDriver:
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
         self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
+        self._asked_again: set[int] = set()  # requests for attributes that a change has overtaken
         self._notifier.blockers = self._blockers
         self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
@@ -275,6 +279,8 @@ class KernelDriver:
             log.exception("request %d failed", opcode)
             return monotonic()
         ino, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, None, 0.0
+        if ino in self._invalid.inodes and opcode not in _ASKS_ATTRIBUTES:  # pages and ACLs exist before they are answered
+            del self._invalid.inodes[ino]
         try:
             if (renewal := self._check_lease()) is None:  # after a pause of this process, the caches must expire first
                 value = route.call(self._port, ino, request, _caller(uid, gid, pid))
@@ -325,7 +331,8 @@ class KernelDriver:
     ) -> None:
         # A future needs no task, and a completed one not even an iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)
-        pending = Pending(future, route, ino, request, pid, port or self._port, self._notifier.invalidated.tick)
+        ticks = self._notifier.invalidated.tick, self._invalid.omitted.tick
+        pending = Pending(future, route, ino, request, pid, port or self._port, *ticks)
         if future.done():
             self._complete(unique, pending)
             return
@@ -340,7 +347,7 @@ class KernelDriver:
         if unique in self._to_repeat:
             self._to_repeat.remove(unique)
             if pending is not None and not future.cancelled() and future.exception() is None:
-                _, route, ino, request, pid, port, _ = pending
+                _, route, ino, request, pid, port, *_ = pending
                 self._answer_later(unique, route, ino, request, pid, _read_again(port, ino, request), port.doubtful())
                 return
         if pending is not None:
@@ -352,7 +359,7 @@ class KernelDriver:
 
     def _end_unseen(self, left: Pending) -> None:
         """An operation completed after its caller was released with EINTR. Failures are only logged."""
-        future, route, ino, request, _, port, _ = left
+        future, route, ino, request, _, port, *_ = left
         try:
             unseen.succeeded(port, route.opcode, ino, future.result())
         except (asyncio.CancelledError, FsError) as failure:
@@ -362,11 +369,13 @@ class KernelDriver:
         unseen.ended(port, route.opcode, ino, request)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, pid, port, tick = pending
+        future, route, ino, request, pid, port, tick, omitted_tick = pending
         meter, value = self._meter, None
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
+            if omitted_tick != self._invalid.omitted.tick and self._asks_again(unique, pending, value):
+                return
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, pid, value):
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
@@ -381,8 +390,24 @@ class KernelDriver:
             self._refuse(unique, route, ino, request, pid, FsError(code, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, pid, error)
+        self._asked_again.discard(unique)
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
+
+    def _asks_again(self, unique: int, pending: Pending, value: Any) -> bool:
+        """Keep attributes from the kernel that may be older than an omitted invalidation (invalid_inodes.py). Returns whether
+        the request is repeated. That happens once, or a file that changes all the time would starve it. It does not happen for a
+        set-id file, because only the first call makes the check of programs.py."""
+        _, route, ino, request, pid, _, _, tick = pending
+        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, tick)]
+        if outdated and route.opcode in _ASKS_ATTRIBUTES and unique not in self._asked_again and not replies.is_set_id(value):
+            self._asked_again.add(unique)
+            again = functools.partial(route.call, self._port, ino, request, _caller(0, 0, pid))  # it uses only the pid
+            self._answer_later(unique, route, ino, request, pid, _call_after(None, again))
+            return True
+        for one in outdated:
+            self._notifier.void_answers(one)
+        return False
 
     def _checked_end(
         self, unique: int, route: Route, ino: int, request: codec.Read, pid: int, pieces: Any, is_overtaken: bool = False
@@ -402,14 +427,13 @@ class KernelDriver:
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
         """Whether an answer has attributes that were invalidated while it was awaited."""
-        described = DESCRIBED.get(route.encode)
-        return described is not None and any(self._notifier.invalidated.hit(ino, tick) for ino in described(value))
+        return any(self._notifier.invalidated.hit(ino, tick) for ino in _described(route, value))
 
     def _blockers(self, ino: int) -> Blockers:
         """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated. A read that is
         being repeated is left out, or a file that changes all the time would starve it."""
         reads, truncating = [], False
-        for unique, (_, route, file, request, _, port, _) in self._pending.items():
+        for unique, (_, route, file, request, _, port, *_) in self._pending.items():
             if file == ino and route.opcode == Opcode.READ and port is self._port and not request.flags & os.O_DIRECT:
                 self._to_repeat.add(unique)
                 reads.append((request.offset, request.size))
@@ -429,6 +453,8 @@ class KernelDriver:
     # --- answers
 
     def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
+        if self._invalid.inodes:
+            self._invalid.discard((ino, *_described(route, value)))
         try:
             if reply.__class__ is bytes:
                 _write(self._fd, reply)
@@ -549,6 +575,7 @@ class KernelDriver:
 
     def _leave(self, unique: int, code: int) -> None:
         self._left[unique] = self._pending.pop(unique)
+        self._asked_again.discard(unique)
         self._interrupted += 1
         self._send_error(unique, code)
         if self._meter is not None:
@@ -561,7 +588,7 @@ class KernelDriver:
         seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
         dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
         for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
-            _, route, _, request, pid, _, _ = waiting[unique]
+            _, route, _, request, pid, *_ = waiting[unique]
             if route.opcode == Opcode.FLUSH:
                 is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
             else:
@@ -585,6 +612,12 @@ def request_name(opcode: Opcode) -> str:
     return _SAME_AS.get(opcode, opcode).name.lower()
 
 
+def _described(route: Route, value: Any) -> Iterable[int]:
+    """The inodes whose attributes an answer has."""
+    described = DESCRIBED.get(route.encode)
+    return () if described is None else described(value)
+
+
 def _is_withdrawn(failure: OSError) -> bool:
     """Whether an answer failed because the kernel has withdrawn the request, or the whole mount is gone."""
     return failure.errno == errno.ENOENT or failure.errno in _GONE
@@ -603,8 +636,9 @@ async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:
     return await found if inspect.isawaitable(found) else found
 
 
-async def _call_after(renewal: Awaitable[None], call: Callable[[], Any]) -> Any:
-    await renewal
+async def _call_after(renewal: Awaitable[None] | None, call: Callable[[], Any]) -> Any:
+    if renewal is not None:
+        await renewal
     found = call()
     return await found if inspect.isawaitable(found) else found
 

@@ -37,6 +37,7 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
 from keelfs.fuseclient.kernel.dentries import Dentries
 from keelfs.fuseclient.kernel.file_ends import FileEnds
+from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
 from keelfs.fuseclient.kernel.protocol import Notify
@@ -58,19 +59,20 @@ def inval_inode(nodeid: int, *, data: bool) -> bytes:
 
 def inval_range(nodeid: int, offset: int, length: int) -> bytes:
     """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
-    out = p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length)
-    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.INVAL_INODE, 0) + out
+    return _message(Notify.INVAL_INODE, p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length))
 
 
 def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
-    out = p.NOTIFY_INVAL_ENTRY_OUT.pack(parent, len(name), flags) + name + b"\0"
-    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.INVAL_ENTRY, 0) + out
+    return _message(Notify.INVAL_ENTRY, p.NOTIFY_INVAL_ENTRY_OUT.pack(parent, len(name), flags) + name + b"\0")
 
 
 def store_nothing(nodeid: int) -> bytes:
     """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
-    out = p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0)
-    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(out), Notify.STORE, 0) + out
+    return _message(Notify.STORE, p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0))
+
+
+def _message(kind: Notify, body: bytes) -> bytes:
+    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(body), kind, 0) + body
 
 
 class Channel(Protocol):
@@ -175,6 +177,7 @@ class KernelNotifier:
         self.names = Names(self._write)
         self.ends = FileEnds(self.pages, partial(inval_inode, data=True))
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
+        self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
@@ -198,7 +201,17 @@ class KernelNotifier:
             return
         nodeid = self._nodes.nodeid(ino)
         self.ends.changed(nodeid, old_size)
-        self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
+        if self._needs_invalidation(ino, data=data):
+            self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
+
+    def _needs_invalidation(self, ino: int, *, data: bool) -> bool:
+        """Only a driver that tracks the kernel's names and inodes reports what it sends."""
+        return self._dentries is None or not self._nodes.is_exact or self.invalid.needs(ino, data=data)
+
+    def void_answers(self, ino: int) -> None:
+        """Make the kernel ignore the inode's attributes in the answers to all requests that are under way."""
+        self.invalidated.mark(ino)
+        self._forget_attributes(self._nodes.nodeid(ino))
 
     def _forget_attributes(self, nodeid: int, *, and_pages: bool = False) -> None:
         if self._started and not self._closed and not self.ends.is_deferred(nodeid):
@@ -216,6 +229,8 @@ class KernelNotifier:
             self.ends.forget(inodes)
         if self.old_acls:
             self.old_acls.difference_update(inodes)
+        if self.invalid.inodes:
+            self.invalid.discard(inodes)
 
     def has_old_acls(self, ino: int) -> bool:
         """Whether the kernel may have outdated ACLs of an inode. It keeps them without a lifetime, and drops them when it looks
@@ -282,7 +297,8 @@ class KernelNotifier:
             self._dentries.contend(ino)
         if ino not in self._nodes:
             return False
-        self.pages.put(self._nodes.nodeid(ino), inval_inode(self._nodes.nodeid(ino), data=True))
+        if self._needs_invalidation(ino, data=True):
+            self.pages.put(self._nodes.nodeid(ino), inval_inode(self._nodes.nodeid(ino), data=True))
         return True
 
     def _expire_names(self, directory: int) -> None:

@@ -450,7 +450,7 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
         return None
     if port.notifier.ends.is_deferred(known[0]):  # no invalidation may be sent, so the kernel would believe the attributes
         return replies.error(unique, KEEPS_NAME)
-    port.notifier.invalidate_inode(known[0], data=False)
+    port.notifier.void_answers(known[0])
     port.nodes.add(known[0])
     return replies.same_entry(unique, known[0], known[2])
 
@@ -649,8 +649,10 @@ AFTER_PAGES: Final[dict[int, Callable[[int, Any, Any], int]]] = {
     Opcode.SETATTR: lambda ino, r, attr: 0 if r.valid & FATTR_SIZE else ino,
 }
 
-#: Answers whose attributes the kernel may cache although an invalidation has overtaken them, and the inodes that they describe.
+#: Answers with attributes, and the inodes that they describe.
 DESCRIBED: Final[dict[Encode, Callable[[Any], Iterable[int]]]] = {
+    _attr: lambda attr: (attr.ino,),
+    _extended: lambda attr: (attr.ino,),
     _looked_up: lambda attr: () if attr is None else (attr.ino,),
     _entry: lambda attr: (attr.ino,),
     _changed: lambda attr: (attr.ino,),

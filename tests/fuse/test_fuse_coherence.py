@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -191,3 +192,21 @@ print(*[asked(call, "f") for call in (os.stat, os.unlink, os.rmdir, os.mkdir)], 
         seen(lambda: not (pair.b / "d").exists(), "the directory to be gone")
         told, _ = inside.communicate("\n", timeout=SOON_S)
     assert told == "[] 0\n" + " ".join(["ENOENT"] * 5) + "\n"
+
+
+def test_a_read_that_waits_for_a_reconnect_gets_what_was_appended_before(cluster: Cluster, pair: Pair) -> None:
+    """The reconnect's invalidation made the kernel ignore the new size, and the read stopped at the old end."""
+    (pair.a / "log").write_bytes(b"old\n")
+    with open(pair.b / "log", "rb", buffering=0) as reader, ThreadPoolExecutor(1) as thread:
+        assert reader.read(100) == b"old\n"
+        with open(pair.a / "log", "ab") as writer:
+            writer.write(b"new\n")
+        status = Path(f"/proc/self/task/{thread.submit(threading.get_native_id).result()}/wchan")
+        cluster.freeze("n1")
+        try:
+            read = thread.submit(reader.read, 100)
+            seen(lambda: "request" in status.read_text() or read.done(), "the read to wait for the mount")
+        finally:
+            cluster.server.kill()
+            cluster.server.start()
+        assert read.result() == b"new\n"

@@ -236,7 +236,7 @@ async def test_no_failed_lookup_takes_a_name_from_the_kernel(
     await kernel.ask(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"name\0")
     _, found = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
     monkeypatch.setattr(kernel.toy, "lookup", Mock(side_effect=error))
-    monkeypatch.setattr(KernelNotifier, "invalidate_inode", Mock())
+    monkeypatch.setattr(KernelNotifier, "void_answers", Mock())
     code, kept = await kernel.ask(Opcode.LOOKUP, 1, b"name\0")
     assert (code, kept[:8]) == (0, found[:8])
     monkeypatch.setattr(FileEnds, "is_deferred", Mock(return_value=True))  # the kernel would believe the reply's size of 0

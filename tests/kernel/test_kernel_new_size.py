@@ -12,6 +12,7 @@ import ctypes
 import inspect
 import mmap
 import os
+import stat
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -208,6 +209,51 @@ def test_the_kernel_does_not_cache_an_answer_that_a_change_has_overtaken(mnt: Li
     with stalled(mnt, "create", lambda: os.open(other, os.O_CREAT | os.O_RDONLY)) as opened:
         change(mnt, max(mnt.toy.nodes), NEW)
     with open(opened.result(), "rb", buffering=0) as reader:
+        assert reader.read(100) == NEW
+
+
+@pytest.mark.parametrize("contents", [NEW, NEW + b"more\n"], ids=["attributes", "contents"])
+def test_a_second_change_does_not_make_the_kernel_ignore_the_new_size(mnt: LiveMount, file: Path, contents: bytes) -> None:
+    """The read stopped at the old end, although the first change had returned before it began."""
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader:
+        assert reader.read(100) == OLD
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        with stalled(mnt, "getattr", lambda: os.pread(reader.fileno(), 100, 0)) as read:
+            if contents == NEW:
+                mnt.on_loop(lambda: mnt.toy.kernel.invalidate_inode(ino, data=False))
+            else:
+                change(mnt, ino, contents)
+            acknowledge(mnt, ino)
+        assert read.result() == contents
+
+
+def test_a_second_change_does_not_make_the_kernel_ignore_the_new_mode(mnt: LiveMount, file: Path) -> None:
+    file.chmod(0o700)
+    ino, invalidate = file.stat().st_ino, lambda: mnt.toy.kernel.invalidate_inode(ino, data=False)
+    with open(file, "rb") as reader:
+        mnt.toy.nodes[ino].mode = stat.S_IFREG | 0o600
+        mnt.toy.touch(mnt.toy.nodes[ino])
+        mnt.on_loop(invalidate)
+        with stalled(mnt, "getattr", lambda: os.access(f"/proc/self/fd/{reader.fileno()}", os.X_OK)) as allowed:
+            mnt.on_loop(invalidate)
+        assert not allowed.result()
+
+
+def test_the_kernel_ignores_a_lookup_that_an_omitted_invalidation_has_overtaken(live: Callable[..., LiveMount]) -> None:
+    """If it took the old size from that answer, it would ignore the new size in the answer to a later read."""
+    mnt = live(ttl_s=0)
+    file = mnt.path / "file"
+    file.write_bytes(b"")
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:
+        change(mnt, ino, OLD)
+        acknowledge(mnt, ino)
+        with stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))):
+            change(mnt, ino, NEW)
+            acknowledge(mnt, ino)
+        assert os.sendfile(null.fileno(), reader.fileno(), 0, 100) == 0  # it shows the kernel's size without a request
         assert reader.read(100) == NEW
 
 
