@@ -396,8 +396,8 @@ class KernelDriver:
 
     def _asks_again(self, unique: int, pending: Pending, value: Any) -> bool:
         """Keep attributes from the kernel that may be older than an omitted invalidation (invalid_inodes.py). Returns whether
-        the request is repeated. That happens once, or a file that changes all the time would starve it. It does not happen for a
-        set-id file, because only the first call makes the check of programs.py."""
+        the request is repeated. That happens once, or a file that changes all the time would starve it. It does not happen for
+        a set-id file, because only the first call makes the check of programs.py."""
         _, route, ino, request, pid, _, _, tick = pending
         outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, tick)]
         if outdated and route.opcode in _ASKS_ATTRIBUTES and unique not in self._asked_again and not replies.is_set_id(value):
