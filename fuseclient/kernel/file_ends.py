@@ -44,6 +44,7 @@ class _Round:
     held: dict[int, int] = field(default_factory=dict)  # the ends that held repetitions have found, by their offsets
     #: Callers that have repeated a whole page, and may go on to the next; and whether each was asleep at the last look.
     advancing: dict[int, bool] = field(default_factory=dict)
+    reading: set[int] = field(default_factory=set)  # such callers, while their next READ waits for its data
     end: int | None = None  # of the one READ that was answered
     caller: int = 0  # of that READ
     is_learnt: bool = False  # the kernel has processed that answer
@@ -52,6 +53,7 @@ class _Round:
         """Stop awaiting or holding a READ. Returns whether it is a repetition."""
         self.held.pop(offset, None)
         self.advancing.pop(pid, None)
+        self.reading.discard(pid)
         repeated = {caller for refused, caller in self.refused if offset in refused}
         if repeated:
             self.awaited -= {pid, *repeated}  # any thread that waits for the page may repeat the READ
@@ -85,6 +87,12 @@ class FileEnds:
     def is_deferred(self, nodeid: int) -> bool:
         return nodeid in self._rounds
 
+    def begin_wait(self, nodeid: int, pid: int) -> None:
+        """Record that a READ waits for its data. Its caller is asleep, but has not finished."""
+        current = self._rounds.get(nodeid)
+        if current is not None and current.advancing.pop(pid, None) is not None:
+            current.reading.add(pid)
+
     def may_answer(
         self, nodeid: int, offset: int, size: int, length: int, pid: int, *, is_overtaken: bool = False
     ) -> bool | asyncio.Future[None]:
@@ -96,7 +104,7 @@ class FileEnds:
         is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
             if current is not None and is_repetition and pid:
-                current.advancing[pid] = False
+                current.advancing[pid], current.until_s = False, monotonic() + DEFER_S
             return True
         has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
         if end >= old_size or (has_real_end and not is_dropping):
@@ -135,7 +143,7 @@ class FileEnds:
         looked.set_result(None)
         if current.end is None:
             current.watch_advancing()
-            is_over = not (current.awaited or current.held or current.advancing)
+            is_over = not (current.awaited or current.held or current.advancing or current.reading)
             if is_overdue:  # nobody has waited for those read-aheads. READs that were held for their sake get another step
                 is_over = not (current.awaited and current.held)
                 current.awaited.clear()

@@ -1,17 +1,18 @@
-"""Omits invalidations of inodes that are invalid in the kernel already.
+"""Omits an invalidation that would only make the kernel ignore the attributes for which it is waiting.
 
 The kernel ignores the answer to a GETATTR if any invalidation of the inode has overtaken the request, and goes on with the size
 and the mode that it had before (fuse_change_attributes in fs/fuse/inode.c). After an earlier change these are out of date: a
 read would stop at the old end of the file. A reconnect is the usual cause, because it invalidates every open file while the
 requests wait for the servers.
 
-So an inode gets no further invalidation until the driver has sent the kernel something to cache. Without it, the kernel would
-accept an answer that is older than the change. The driver therefore asks for the attributes again, or sends the invalidation
-just before such an answer.
+So the driver omits an invalidation while a GETATTR waits, if the kernel has got nothing to cache since the last one. The kernel
+would now accept an answer that is older than the change. The driver therefore repeats the requests that were under way, or
+sends the invalidation just before their answers.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 
 from keelfs.client.cache.staleness import Overtakes
@@ -23,17 +24,26 @@ class InvalidInodes:
     def __init__(self) -> None:
         self.inodes: dict[int, bool] = {}  # whether the pages were dropped too
         self.omitted: Overtakes[int] = Overtakes()
+        self._asked: Counter[int] = Counter()  # the GETATTRs that wait
 
     def needs(self, ino: int, *, data: bool) -> bool:
         """Whether an invalidation must be sent, which the caller then does. `data`: it drops the pages too."""
         has_no_pages = self.inodes.get(ino)
-        if has_no_pages is None or (data and not has_no_pages):
-            self.inodes[ino] = data
-            return True
-        self.omitted.mark(ino)
-        return False
+        if has_no_pages is not None and (has_no_pages or not data) and ino in self._asked:
+            self.omitted.mark(ino)
+            return False
+        self.inodes[ino] = data or bool(has_no_pages)
+        return True
 
     def discard(self, inodes: Iterable[int]) -> None:
         """The kernel may cache something of these inodes again, or has evicted them."""
         for ino in inodes:
             self.inodes.pop(ino, None)
+
+    def begin_wait(self, ino: int) -> None:
+        self._asked[ino] += 1
+
+    def end_wait(self, ino: int) -> None:
+        self._asked[ino] -= 1
+        if not self._asked[ino]:
+            del self._asked[ino]

@@ -71,6 +71,11 @@ _LOOK_AGAIN_S: Final = 0.25
 _LOOK_FOR_EXITS_S: Final = 1.0
 _UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
 _ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
+_REPEATABLE: Final = _ASKS_ATTRIBUTES | {Opcode.LOOKUP, Opcode.READDIRPLUS}
+#: The kernel caches pages or ACLs of the request's inode. It creates them before the request, and keeps some after an error.
+_FILLS_CACHE: Final = frozenset(
+    (Opcode.READ, Opcode.WRITE, Opcode.READDIR, Opcode.READDIRPLUS, Opcode.READLINK, Opcode.GETXATTR)
+)
 _PAGES_MAX_S: Final = 30.0
 #: From this size on, handing an answer to a thread takes less time than sending it.
 _LONG_ANSWER_BYTES: Final = 256 << 10
@@ -90,7 +95,7 @@ class Pending(NamedTuple):
     route: Route
     ino: int
     request: Any
-    pid: int
+    caller: Caller
     port: Port
     tick: int  # of the notifier's `invalidated`, when the wait began
     omitted_tick: int  # of its omitted invalidations
@@ -278,30 +283,30 @@ class KernelDriver:
             self._failures += 1
             log.exception("request %d failed", opcode)
             return monotonic()
-        ino, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, None, 0.0
-        if ino in self._invalid.inodes and opcode not in _ASKS_ATTRIBUTES:  # pages and ACLs exist before they are answered
+        ino, caller, value, now_s = self._root if nodeid == p.ROOT_ID else nodeid, _caller(uid, gid, pid), None, 0.0
+        if ino in self._invalid.inodes and opcode in _FILLS_CACHE:
             del self._invalid.inodes[ino]
         try:
             if (renewal := self._check_lease()) is None:  # after a pause of this process, the caches must expire first
-                value = route.call(self._port, ino, request, _caller(uid, gid, pid))
+                value = route.call(self._port, ino, request, caller)
             else:
                 if opcode == Opcode.WRITE:  # through a handle of an earlier worker. The next request overwrites the buffer
                     request = request._replace(data=memoryview(bytes(request.data)))
-                value = _call_after(renewal, functools.partial(route.call, self._port, ino, request, _caller(uid, gid, pid)))
+                value = _call_after(renewal, functools.partial(route.call, self._port, ino, request, caller))
             if value.__class__ is CoroutineType:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if value is not None and hasattr(value, "__await__"):
-                self._answer_later(unique, route, ino, request, pid, value)
-            elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, pid, value)):
+                self._answer_later(unique, route, ino, request, caller, value)
+            elif not (self._port.pages.busy and self._held_back(unique, route, ino, request, caller, value)):
                 is_checked = self._old_sizes and opcode == Opcode.READ
-                if not is_checked or (value := self._checked_end(unique, route, ino, request, pid, value)) is not None:
+                if not is_checked or (value := self._checked_end(unique, route, ino, request, caller, value)) is not None:
                     reply = route.encode(self._port, unique, ino, request, value)
                     now_s = monotonic()  # not later: the reply wakes the caller, which may take our processor
                     self._send(unique, route, ino, value, reply)
         except asyncio.CancelledError:  # the operation awaited a cancelled future
-            self._refuse(unique, route, ino, request, pid, FsError(errno.EIO, "cancelled"))
+            self._refuse(unique, route, ino, request, caller, FsError(errno.EIO, "cancelled"))
         except Exception as error:
-            self._refuse(unique, route, ino, request, pid, error)
+            self._refuse(unique, route, ino, request, caller, error)
         if not now_s:
             now_s = monotonic()
             if meter is not None and unique in self._pending:
@@ -327,12 +332,19 @@ class KernelDriver:
             self._end(None)
 
     def _answer_later(
-        self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
+        self,
+        unique: int,
+        route: Route,
+        ino: int,
+        request: Any,
+        caller: Caller,
+        awaitable: Awaitable[Any],
+        port: Port | None = None,
     ) -> None:
         # A future needs no task, and a completed one not even an iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)
         ticks = self._notifier.invalidated.tick, self._invalid.omitted.tick
-        pending = Pending(future, route, ino, request, pid, port or self._port, *ticks)
+        pending = Pending(future, route, ino, request, caller, port or self._port, *ticks)
         if future.done():
             self._complete(unique, pending)
             return
@@ -341,14 +353,19 @@ class KernelDriver:
             self._watching_exits = True
             self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
         future.add_done_callback(functools.partial(self._on_done, unique))
+        if route.opcode in _ASKS_ATTRIBUTES:
+            self._invalid.begin_wait(ino)
+            future.add_done_callback(lambda _: self._invalid.end_wait(ino))
+        elif self._old_sizes and route.opcode == Opcode.READ:
+            self._notifier.ends.begin_wait(ino, caller.pid)
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
         pending = self._pending.pop(unique, None)
         if unique in self._to_repeat:
             self._to_repeat.remove(unique)
             if pending is not None and not future.cancelled() and future.exception() is None:
-                _, route, ino, request, pid, port, *_ = pending
-                self._answer_later(unique, route, ino, request, pid, _read_again(port, ino, request), port.doubtful())
+                _, route, ino, request, caller, port, *_ = pending
+                self._answer_later(unique, route, ino, request, caller, _read_again(port, ino, request), port.doubtful())
                 return
         if pending is not None:
             self._complete(unique, pending)
@@ -369,60 +386,65 @@ class KernelDriver:
         unseen.ended(port, route.opcode, ino, request)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, pid, port, tick, omitted_tick = pending
+        future, route, ino, request, caller, port, tick, omitted_tick = pending
         meter, value = self._meter, None
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
             if omitted_tick != self._invalid.omitted.tick and self._asks_again(unique, pending, value):
                 return
-            if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, pid, value):
+            if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, caller, value):
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
             if self._old_sizes and route.opcode == Opcode.READ:
-                value = self._checked_end(unique, route, ino, request, pid, value, self._notifier.invalidated.hit(ino, tick))
+                value = self._checked_end(unique, route, ino, request, caller, value, self._notifier.invalidated.hit(ino, tick))
                 if value is None:
                     return
             self._send(unique, route, ino, value, route.encode(port, unique, ino, request, value))
         except asyncio.CancelledError:
             code = errno.EINTR if route.on_signal is OnSignal.CANCELS else errno.EIO
-            self._refuse(unique, route, ino, request, pid, FsError(code, "cancelled"))
+            self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
         except Exception as error:
-            self._refuse(unique, route, ino, request, pid, error)
+            self._refuse(unique, route, ino, request, caller, error)
         self._asked_again.discard(unique)
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
     def _asks_again(self, unique: int, pending: Pending, value: Any) -> bool:
-        """Keep attributes from the kernel that may be older than an omitted invalidation (invalid_inodes.py). Returns whether
-        the request is repeated. That happens once, or a file that changes all the time would starve it. It does not happen for
-        a set-id file, because only the first call makes the check of programs.py."""
-        _, route, ino, request, pid, _, _, tick = pending
+        """Repeat a request if its attributes may be older than an omitted invalidation (invalid_inodes.py), or else send that
+        invalidation now. Returns whether the request is repeated.
+
+        That happens once, or a file that changes all the time would starve it. Only the first call for a set-id file makes the
+        check of programs.py, so that call is not repeated."""
+        _, route, ino, request, caller, _, _, tick = pending
         outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, tick)]
-        if outdated and route.opcode in _ASKS_ATTRIBUTES and unique not in self._asked_again and not replies.is_set_id(value):
+        may_repeat = route.opcode in _REPEATABLE and not (route.opcode == Opcode.GETATTR and replies.is_set_id(value))
+        if outdated and may_repeat and unique not in self._asked_again:
             self._asked_again.add(unique)
-            again = functools.partial(route.call, self._port, ino, request, _caller(0, 0, pid))  # it uses only the pid
-            self._answer_later(unique, route, ino, request, pid, _call_after(None, again))
+            again = functools.partial(route.call, self._port, ino, request, caller)
+            self._answer_later(unique, route, ino, request, caller, _call_after(None, again))
             return True
         for one in outdated:
             self._notifier.void_answers(one)
         return False
 
     def _checked_end(
-        self, unique: int, route: Route, ino: int, request: codec.Read, pid: int, pieces: Any, is_overtaken: bool = False
+        self, unique: int, route: Route, ino: int, request: codec.Read, caller: Caller, pieces: Any, is_overtaken: bool = False
     ) -> Any:
         """The result of a READ, or None if its answer is delayed. Raises FsError if the kernel might ignore the end of the file
         that it shows (file_ends.py)."""
         if ino not in self._old_sizes or request.flags & os.O_DIRECT:
             return pieces
         length = sum(map(len, pieces))
-        verdict = self._notifier.ends.may_answer(ino, request.offset, request.size, length, pid, is_overtaken=is_overtaken)
+        verdict = self._notifier.ends.may_answer(
+            ino, request.offset, request.size, length, caller.pid, is_overtaken=is_overtaken
+        )
         if verdict is False:
             raise FsError(errno.EINTR)
         if verdict is True:
             return pieces if length == request.size else _AtOnce(pieces)
-        self._answer_later(unique, route, ino, request, pid, _after(verdict, pieces))
+        self._answer_later(unique, route, ino, request, caller, _after(verdict, pieces))
         return None
 
     def _is_overtaken(self, route: Route, value: Any, tick: int) -> bool:
@@ -441,20 +463,22 @@ class KernelDriver:
                 truncating = True
         return Blockers(reads, truncating)
 
-    def _held_back(self, unique: int, route: Route, ino: int, request: Any, pid: int, value: Any) -> bool:
+    def _held_back(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, value: Any) -> bool:
         """Delay the answer if the kernel must first drop older pages. Returns whether it is delayed."""
         file = AFTER_PAGES.get(route.opcode)
         dropped = None if file is None else self._notifier.dropped(file(ino, request, value))
         if dropped is None:
             return False
-        self._answer_later(unique, route, ino, request, pid, _after(dropped, value), self._port.doubtful())
+        self._answer_later(unique, route, ino, request, caller, _after(dropped, value), self._port.doubtful())
         return True
 
     # --- answers
 
     def _send(self, unique: int, route: Route, ino: int, value: Any, reply: Reply) -> None:
         if self._invalid.inodes:
-            self._invalid.discard((ino, *_described(route, value)))
+            self._invalid.discard(_described(route, value))
+            if route.opcode in _FILLS_CACHE:
+                self._invalid.discard((ino,))
         try:
             if reply.__class__ is bytes:
                 _write(self._fd, reply)
@@ -472,7 +496,7 @@ class KernelDriver:
             if not _is_withdrawn(failure):
                 raise
 
-    def _refuse(self, unique: int, route: Route, ino: int, request: Any, pid: int, error: Exception) -> None:
+    def _refuse(self, unique: int, route: Route, ino: int, request: Any, caller: Caller, error: Exception) -> None:
         code = error.errno if isinstance(error, FsError) else errno.EIO
         if not isinstance(error, FsError):
             self._failures += 1
@@ -484,7 +508,7 @@ class KernelDriver:
         if code == errno.ENOENT and route.opcode in GONE:
             code = errno.ESTALE
         if code == errno.ESTALE:
-            self._port.operations.looks_again(pid)
+            self._port.operations.looks_again(caller.pid)
         self._send_error(unique, code)
 
     def _send_error(self, unique: int, code: int) -> None:
@@ -567,7 +591,7 @@ class KernelDriver:
         pending = self._pending.get(unique)
         if pending is None:
             return
-        dying = is_dying(pending.pid)
+        dying = is_dying(pending.caller.pid)
         if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
             self._leave(unique, KEEPS_NAME if pending.route.opcode == Opcode.LOOKUP else errno.EINTR)
         elif self._ended is not None and not self._ended.done():
@@ -588,7 +612,8 @@ class KernelDriver:
         seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
         dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
         for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
-            _, route, _, request, pid, *_ = waiting[unique]
+            _, route, _, request, caller, *_ = waiting[unique]
+            pid = caller.pid
             if route.opcode == Opcode.FLUSH:
                 is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
             else:

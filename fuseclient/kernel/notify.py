@@ -205,11 +205,11 @@ class KernelNotifier:
             self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
 
     def _needs_invalidation(self, ino: int, *, data: bool) -> bool:
-        """Only a driver that tracks the kernel's names and inodes reports what it sends."""
+        """Only a driver that tracks the kernel's names and inodes reports what it sends, and which requests wait."""
         return self._dentries is None or not self._nodes.is_exact or self.invalid.needs(ino, data=data)
 
     def void_answers(self, ino: int) -> None:
-        """Make the kernel ignore the inode's attributes in the answers to all requests that are under way."""
+        """Make the kernel ignore the inode's attributes in the answers to the lookups and GETATTRs that are under way."""
         self.invalidated.mark(ino)
         self._forget_attributes(self._nodes.nodeid(ino))
 

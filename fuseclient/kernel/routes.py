@@ -657,7 +657,7 @@ DESCRIBED: Final[dict[Encode, Callable[[Any], Iterable[int]]]] = {
     _entry: lambda attr: (attr.ino,),
     _changed: lambda attr: (attr.ino,),
     _created: lambda made: (made[0].ino,),
-    _listing_plus: lambda items: [item.ino for item in items],
+    _listing_plus: lambda items: [item.ino for item in items if item.attr is not None],
 }
 
 #: Requests about an inode, without a name: ENOENT can only mean that the inode is gone. The kernel may have cached its name

@@ -164,13 +164,20 @@ class RecordingDriver(KernelDriver):
         return port.operations.written_before(ino, request.fh, request.offset, first.count)
 
     def _answer_later(
-        self, unique: int, route: Route, ino: int, request: Any, pid: int, awaitable: Awaitable[Any], port: Port | None = None
+        self,
+        unique: int,
+        route: Route,
+        ino: int,
+        request: Any,
+        caller: Caller,
+        awaitable: Awaitable[Any],
+        port: Port | None = None,
     ) -> None:
         if not self._resends:
             self._recorded.note_try(unique, route.opcode, time.monotonic())  # it never comes again, so it needs no blame
         elif unique & p.UNIQUE_RESEND and route.opcode in _NAMING:  # the name may have changed since the recorded outcome
             port = self._port.doubtful()
-        super()._answer_later(unique, route, ino, request, pid, awaitable, port)
+        super()._answer_later(unique, route, ino, request, caller, awaitable, port)
 
     # --- answers
 

@@ -42,3 +42,18 @@ async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answere
     assert await verdict(LATE)
     await until(lambda: not ends.is_deferred(NODE))
     assert pages.resume.call_count == 2
+
+
+async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
+    monkeypatch.setattr(file_ends, "is_busy", lambda pid: False)
+    monkeypatch.setattr(file_ends, "DEFER_S", 3600)
+    ends, pid = FileEnds(Mock(), Mock()), 42
+    ends.changed(NODE, 100 * PAGE)
+    assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False  # the read-ahead
+    assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
+    ends.begin_wait(NODE, pid)
+    for _ in range(3):
+        await ends._rounds[NODE].looked
+    assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
+    await until(lambda: not ends.is_deferred(NODE))

@@ -16,7 +16,7 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -241,20 +241,44 @@ def test_a_second_change_does_not_make_the_kernel_ignore_the_new_mode(mnt: LiveM
         assert not allowed.result()
 
 
-def test_the_kernel_ignores_a_lookup_that_an_omitted_invalidation_has_overtaken(live: Callable[..., LiveMount]) -> None:
-    """If it took the old size from that answer, it would ignore the new size in the answer to a later read."""
+@pytest.mark.parametrize("other", ["lookup", "close"])
+def test_another_call_does_not_make_the_kernel_ignore_the_new_size(live: Callable[..., LiveMount], other: str) -> None:
+    """The lookup's answer is older than the second change, and arrives first."""
     mnt = live(ttl_s=0)
     file = mnt.path / "file"
     file.write_bytes(b"")
-    ino = file.stat().st_ino
-    with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:
+    ino, second = file.stat().st_ino, os.open(file, os.O_RDONLY)
+    with open(file, "rb", buffering=0) as reader, ExitStack() as looking:
         change(mnt, ino, OLD)
         acknowledge(mnt, ino)
-        with stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))):
+        if other == "lookup":
+            looking.enter_context(stalled(mnt, "lookup", lambda: os.close(os.open(file, os.O_PATH))))
+        with stalled(mnt, "getattr", lambda: reader.read(100)) as read:
+            os.close(second)
             change(mnt, ino, NEW)
             acknowledge(mnt, ino)
-        assert os.sendfile(null.fileno(), reader.fileno(), 0, 100) == 0  # it shows the kernel's size without a request
-        assert reader.read(100) == NEW
+            looking.close()
+        assert read.result() == NEW
+
+
+def test_the_kernel_ignores_an_answer_that_two_changes_have_overtaken(mnt: LiveMount, file: Path) -> None:
+    """If it took the old size from that answer, it would ignore the new size in the answer to a later read."""
+    ino = file.stat().st_ino
+    with open(file, "rb", buffering=0) as reader, open(os.devnull, "wb") as null:
+        change(mnt, ino, NEW)
+        acknowledge(mnt, ino)
+        getattr_now, calls = mnt.toy.getattr, []
+
+        async def overtaken(*arguments: int) -> object:
+            calls.append(found := getattr_now(*arguments))
+            await asyncio.sleep(0)
+            mnt.toy.kernel.invalidate_inode(ino, data=False)
+            return found
+
+        mnt.toy.getattr = overtaken
+        os.fstat(reader.fileno())
+        assert len(calls) == 2
+        assert os.sendfile(null.fileno(), reader.fileno(), 0, 100) == len(OLD)  # it uses the kernel's size without a request
 
 
 def pread(fd: int, size: int, offset: int) -> bytes | int:
