@@ -54,6 +54,6 @@ async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypa
     assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
     ends.begin_wait(NODE, pid)
     for _ in range(3):
-        await ends._rounds[NODE].looked
+        await ends._rounds[NODE].looked  # noqa: SLF001
     assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
     await until(lambda: not ends.is_deferred(NODE))
