@@ -9,13 +9,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 
 from keelfs.core import codec, keys
 from keelfs.core.codec import Names
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import DEPTH_MAX, Inode
 from keelfs.core.txn import ReadTxn
+
+T = TypeVar("T")
 
 #: A walk takes no further start once it has counted this many starts and directories. Any two directories fit.
 REACH: Final = DEPTH_MAX + 96
@@ -39,6 +41,20 @@ def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = R
         if number in chain:
             raise CorruptState(f"directory {number} is its own ancestor")
         yield start, chain
+
+
+def sums(amounts: dict[int, T], add: Callable[[T, T], T], parent_of: Callable[[int], int], reach: int = REACH) -> dict[int, T]:
+    """For each directory that `climb` visits from those in `amounts`, the sum of the amounts at and below it."""
+    pending, found = dict(amounts), {}
+    # A chain ends below a directory of an earlier one, so the reverse order visits each directory after all below it.
+    for start, chain in reversed([*climb(amounts, parent_of, reach)]):
+        if chain:
+            total = found[start] = pending.pop(start)
+            for number in chain[1:]:
+                total = found[number] = add(total, pending.pop(number)) if number in pending else total
+            top = parent_of(chain[-1])
+            pending[top] = add(pending[top], total) if top in pending else total
+    return found
 
 
 def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:

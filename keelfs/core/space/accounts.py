@@ -585,16 +585,7 @@ class UsageAccounting:
         pending: dict[int, Cost] = {}
         for place, cost in places:
             pending[place] = pending[place].plus(cost) if place in pending else cost
-        sums: dict[int, Cost] = {}
-        # A chain ends below a directory of an earlier one.
-        for start, chain in reversed([*ancestors.climb(pending, self._parent_of, ancestors.UNLIMITED)]):
-            if chain:
-                cost = sums[start] = pending.pop(start)
-                for number in chain[1:]:
-                    cost = sums[number] = cost.plus(pending.pop(number)) if number in pending else cost
-                top = self._trees[chain[-1]].parent
-                pending[top] = pending[top].plus(cost) if top in pending else cost
-        return sums
+        return ancestors.sums(pending, Cost.plus, self._parent_of, ancestors.UNLIMITED)
 
     def _parent_of(self, directory: int) -> int:
         return (self._trees.get(directory) or self._tree(directory)).parent

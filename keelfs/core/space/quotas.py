@@ -5,7 +5,7 @@ changes.
 from __future__ import annotations
 
 import functools
-from collections import Counter
+import operator
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -191,15 +191,11 @@ def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimi
         found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
     limits = {key: ByteLimit(left, 1) for key, left in found.items() if left is not None}
     account_of = functools.cache(functools.partial(of_directory, txn))
-    times: Counter[int] = Counter()
-    # A chain ends below a directory of an earlier one, so the reverse order visits each directory after all below it.
-    chains = list(ancestors.climb(parents_of(txn, inode), lambda number: account_of(number).parent))
-    times.update(start for start, _ in chains)
-    for number in (number for _, chain in reversed(chains) for number in chain):
+    places = dict.fromkeys(parents_of(txn, inode), 1)
+    for number, times in ancestors.sums(places, operator.add, lambda number: account_of(number).parent).items():
         account = account_of(number)
-        times[account.parent] += times[number]
         if account.limits is not None and (left := room(with_orphans(txn, number, account), now_ns).bytes) is not None:
-            limits[keys.tree(number)] = ByteLimit(left, times[number])
+            limits[keys.tree(number)] = ByteLimit(left, times)
     return limits
 
 
