@@ -569,6 +569,43 @@ class Cred(_message.Message):
 Global___Cred: _TypeAlias = Cred  # noqa: Y015
 
 @_typing.final
+class OwnerCheck(_message.Message):
+    """A mount's own check of a change that needs the inode's owner. It can only restrict, so the servers need not trust it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UID_FIELD_NUMBER: _builtins.int
+    GID_FIELD_NUMBER: _builtins.int
+    CLEARS_SETGID_FIELD_NUMBER: _builtins.int
+    uid: _builtins.int
+    """EPERM unless the inode still has this owner"""
+    gid: _builtins.int
+    """the same for its group"""
+    clears_setgid: _builtins.bool
+    """the caller may not set or keep the setgid bit"""
+    def __init__(
+        self,
+        *,
+        uid: _builtins.int | None = ...,
+        gid: _builtins.int | None = ...,
+        clears_setgid: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_gid", b"_gid", "_uid", b"_uid", "clears_setgid", b"clears_setgid", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__gid: _TypeAlias = _typing.Literal["gid"]  # noqa: Y015
+    _WhichOneofArgType__gid: _TypeAlias = _typing.Literal["_gid", b"_gid"]  # noqa: Y015
+    _WhichOneofReturnType__uid: _TypeAlias = _typing.Literal["uid"]  # noqa: Y015
+    _WhichOneofArgType__uid: _TypeAlias = _typing.Literal["_uid", b"_uid"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__gid) -> _WhichOneofReturnType__gid | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
+
+Global___OwnerCheck: _TypeAlias = OwnerCheck  # noqa: Y015
+
+@_typing.final
 class Request(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1910,6 +1947,7 @@ class SetAttr(_message.Message):
     MTIME_NS_FIELD_NUMBER: _builtins.int
     CTIME_NS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
     ATIME_S_FIELD_NUMBER: _builtins.int
     MTIME_S_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
@@ -1927,6 +1965,8 @@ class SetAttr(_message.Message):
     """0, but for times before 1677 and after 2262 (protos/wide_times.py)"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
+    @_builtins.property
+    def checked(self) -> Global___OwnerCheck: ...
     def __init__(
         self,
         *,
@@ -1940,12 +1980,13 @@ class SetAttr(_message.Message):
         mtime_ns: _builtins.int = ...,
         ctime_ns: _builtins.int = ...,
         cred: Global___Cred | None = ...,
+        checked: Global___OwnerCheck | None = ...,
         atime_s: _builtins.int = ...,
         mtime_s: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["atime_ns", b"atime_ns", "atime_s", b"atime_s", "cred", b"cred", "ctime_ns", b"ctime_ns", "gid", b"gid", "ino", b"ino", "mode", b"mode", "mtime_ns", b"mtime_ns", "mtime_s", b"mtime_s", "size", b"size", "uid", b"uid", "valid", b"valid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["atime_ns", b"atime_ns", "atime_s", b"atime_s", "checked", b"checked", "cred", b"cred", "ctime_ns", b"ctime_ns", "gid", b"gid", "ino", b"ino", "mode", b"mode", "mtime_ns", b"mtime_ns", "mtime_s", b"mtime_s", "size", b"size", "uid", b"uid", "valid", b"valid"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2185,6 +2226,7 @@ class SetXattr(_message.Message):
     FLAGS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
     CLEAR_SETGID_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     name: _builtins.bytes
     value: _builtins.bytes
@@ -2192,6 +2234,8 @@ class SetXattr(_message.Message):
     clear_setgid: _builtins.bool
     @_builtins.property
     def cred(self) -> Global___Cred: ...
+    @_builtins.property
+    def checked(self) -> Global___OwnerCheck: ...
     def __init__(
         self,
         *,
@@ -2201,10 +2245,11 @@ class SetXattr(_message.Message):
         flags: _builtins.int = ...,
         cred: Global___Cred | None = ...,
         clear_setgid: _builtins.bool = ...,
+        checked: Global___OwnerCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clear_setgid", b"clear_setgid", "cred", b"cred", "flags", b"flags", "ino", b"ino", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "clear_setgid", b"clear_setgid", "cred", b"cred", "flags", b"flags", "ino", b"ino", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2219,20 +2264,24 @@ class RemoveXattr(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
+    CHECKED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     name: _builtins.bytes
     @_builtins.property
     def cred(self) -> Global___Cred: ...
+    @_builtins.property
+    def checked(self) -> Global___OwnerCheck: ...
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
         name: _builtins.bytes = ...,
         cred: Global___Cred | None = ...,
+        checked: Global___OwnerCheck | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "ino", b"ino", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred", "ino", b"ino", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

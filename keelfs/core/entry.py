@@ -76,6 +76,19 @@ ROOT: Final = Cred(0, 0)
 
 
 @_value
+class OwnerCheck:
+    """A mount's own check of a change that needs the inode's owner: the owner and the group on which its decision depends, and
+    whether the caller may not set or keep the setgid bit."""
+
+    uid: int | None = None
+    gid: int | None = None
+    clears_setgid: bool = False
+
+
+UNCHECKED: Final = OwnerCheck()
+
+
+@_value
 class Create:
     """Create a regular file. If the name exists and `exclusive` is not set, the result is the existing file (`existed`)."""
 
@@ -167,6 +180,7 @@ class SetAttr:
     mtime_ns: int
     ctime_ns: int
     cred: Cred
+    checked: OwnerCheck = UNCHECKED
 
 
 @_value
@@ -235,6 +249,7 @@ class SetXattr:
     flags: int
     cred: Cred
     clear_setgid: bool = False  # an access ACL, set by a caller who may not keep the setgid bit
+    checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
 @_value
@@ -242,6 +257,7 @@ class RemoveXattr:
     ino: Ino
     name: bytes
     cred: Cred
+    checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
 @_value

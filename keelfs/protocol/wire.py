@@ -285,9 +285,18 @@ def _rename(m: meta_pb2.Rename) -> ops.Op:
     return ops.Rename(Ino(m.parent), m.name, Ino(m.parent2), m.name2, m.flags, decode_cred(m.cred))
 
 
+def _checked(m: meta_pb2.SetAttr | meta_pb2.SetXattr | meta_pb2.RemoveXattr) -> ops.OwnerCheck:
+    if not m.HasField("checked"):
+        return ops.UNCHECKED
+    check = m.checked
+    uid, gid = check.uid if check.HasField("uid") else None, check.gid if check.HasField("gid") else None
+    return ops.OwnerCheck(uid, gid, check.clears_setgid)
+
+
 def _setattr(m: meta_pb2.SetAttr) -> ops.Op:
     atime_ns, mtime_ns = wide_times.join(m.atime_s, m.atime_ns), wide_times.join(m.mtime_s, m.mtime_ns)
-    return ops.SetAttr(Ino(m.ino), m.valid, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, decode_cred(m.cred))
+    cred = decode_cred(m.cred)
+    return ops.SetAttr(Ino(m.ino), m.valid, m.mode, m.uid, m.gid, m.size, atime_ns, mtime_ns, m.ctime_ns, cred, _checked(m))
 
 
 def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
@@ -313,11 +322,11 @@ def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
 
 
 def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:
-    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), m.clear_setgid)
+    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), m.clear_setgid, _checked(m))
 
 
 def _removexattr(m: meta_pb2.RemoveXattr) -> ops.Op:
-    return ops.RemoveXattr(Ino(m.ino), m.name, decode_cred(m.cred))
+    return ops.RemoveXattr(Ino(m.ino), m.name, decode_cred(m.cred), _checked(m))
 
 
 def _lease_ids(m: meta_pb2.LeaseIds) -> ops.Op:

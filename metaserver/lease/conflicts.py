@@ -7,6 +7,8 @@ A change conflicts only if it replaces what another mount has changed:
     a name that is moved or removed     it leads to an inode that is not in `Request.found`
     a file that loses its name          as for its contents
 
+The core also refuses a plain user's change of an inode that has another owner by now (`OwnerCheck`).
+
 Another mount has written a file if its contents are newer than all of these versions:
 
     `Request.seen`                      what the mount knew when it made the change

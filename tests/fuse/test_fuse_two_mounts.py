@@ -15,7 +15,8 @@ import pytest
 
 from keelfs.core.inode import acl
 from tests.cluster import Cluster
-from tests.fuse.users import User, refusal_to
+from tests.fuse.test_fuse_privileges import NEW_USER, apart
+from tests.fuse.users import User, as_user, refusal_to
 from tests.waiting import wait_for
 
 ROUNDS = 30
@@ -211,7 +212,7 @@ def test_links_attributes_and_directories_are_seen_at_once_too(here: Path, there
         assert not (mine / name).exists()
 
 
-@pytest.mark.parametrize("how", ["chmod", "chown", "setfacl"])
+@pytest.mark.parametrize("how", ["chmod", "chown", "setfacl", "utimens", "clear-setuid"])
 def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Path, there: Path, how: str) -> None:
     """The kernel checks the owner that it has cached, without asking again."""
     opened = acl.encode(tuple(acl.AclEntry(tag, 6) for tag in (acl.USER_OBJ, acl.GROUP_OBJ, acl.OTHER)))
@@ -219,21 +220,25 @@ def test_a_former_owner_cannot_change_permissions_through_a_descriptor(here: Pat
     os.chown(here / "f", 2000, 2000)
     with open(here / "f", "rb") as file:
         os.chown(there / "f", 3000, 3000)
+        os.chmod(there / "f", 0o4600)
         change = {
             "chmod": partial(os.fchmod, file.fileno(), 0o666),
             "chown": partial(os.fchown, file.fileno(), 2000, -1),
             "setfacl": partial(os.setxattr, file.fileno(), acl.ACCESS, opened),
+            "utimens": partial(os.utime, file.fileno(), (1, 1)),
+            "clear-setuid": partial(os.fchmod, file.fileno(), 0o600),
         }[how]
         assert refusal_to(User(2000, 2000), change) == errno.EPERM
-    assert ((there / "f").stat().st_uid, (there / "f").stat().st_mode & 0o777) == (3000, 0o600)
+    assert ((there / "f").stat().st_uid, (there / "f").stat().st_mode & 0o7777) == (3000, 0o4600)
 
 
-def test_an_owner_gets_no_setgid_bit_for_a_group_that_another_mount_has_chosen(here: Path, there: Path) -> None:
+@pytest.mark.parametrize("flags", [0, NEW_USER], ids=["plain", "own-user-namespace"])
+def test_an_owner_gets_no_setgid_bit_for_a_group_that_another_mount_has_chosen(here: Path, there: Path, flags: int) -> None:
     (here / "f").touch(0o755)
     os.chown(here / "f", 2000, 2000)
     with open(here / "f", "rb") as file:
         os.chown(there / "f", -1, 3000)
-        assert not refusal_to(User(2000, 2000), partial(os.fchmod, file.fileno(), 0o2755))
+        assert as_user(User(2000, 2000), apart(flags, partial(os.fchmod, file.fileno(), 0o2755))) is None
     assert (here / "f").stat().st_mode & 0o7777 == 0o755
 
 

@@ -13,6 +13,7 @@ import asyncio
 import errno
 import stat
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from keelfs.base.bounded import Recent
@@ -24,8 +25,10 @@ from keelfs.client.files.idle_changes import IdleChanges
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, is_capable, owner_cred
+from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_LINUX_IMMUTABLE, CAP_SYS_ADMIN, check_owner, is_capable
 from keelfs.client.operations import (
+    FATTR_ATIME,
+    FATTR_ATIME_NOW,
     FATTR_CTIME,
     FATTR_GID,
     FATTR_KILL_SUIDGID,
@@ -42,15 +45,17 @@ from keelfs.client.operations import (
 )
 from keelfs.core.inode.acl import NAMES as ACL_NAMES
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
+from keelfs.core.inode.permission import without_suid
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import wide_times
 
 T = TypeVar("T")
 
-_SET_ID: Final = stat.S_ISUID | stat.S_ISGID
 #: Excludes FATTR_FH and FATTR_LOCKOWNER, which describe the request, not the file.
 _SENT: Final = 0xFFF & ~(1 << 6 | 1 << 9)
 _TIMES: Final = FATTR_MTIME | FATTR_MTIME_NOW | FATTR_CTIME
+_BOTH_NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
+_OWNER_CHECKS_MAX: Final = 5  # for one change, while other mounts keep changing the owner or the group
 
 BLOCK_BYTES: Final = 4096
 #: What statfs reports for a volume without a limit: 1 PiB, and 2^32 files more than exist.
@@ -164,32 +169,54 @@ class Attributes:
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
         deferred = self._idle.defer(change)
-        if caller.uid and not deferred and valid & (FATTR_MODE | FATTR_UID | FATTR_GID) and not valid & FATTR_SIZE:
-            change.cred.CopyFrom(await self._as_owner(ino, caller, changes))
-        file = self._files.get(ino)
-        if file is None:
-            return deferred or await self._send(request)
-        return file.local(deferred or await self._change_open(file, request, caller))
+        if deferred is not None:
+            return self._cache.local(deferred)
+        if self._is_rechecked(caller) and _needs_owner(valid):
+            try:
+                return await self._as_owner(change, changes, caller, partial(self._change, request, caller))
+            except FsError as error:
+                if error.errno != errno.EPERM or valid != FATTR_MODE or not await self._may_precede_write(ino, changes.mode):
+                    raise
+            change.valid = FATTR_KILL_SUIDGID
+            change.ClearField("checked")
+        return await self._change(request, caller)
 
-    async def _as_owner(self, ino: int, caller: Caller, changes: AttrChanges | None = None) -> pb.Cred:
-        """The credentials for a plain user's change of the owner, the mode or (no `changes`) an ACL. With them, the service
-        repeats the kernel's check: another mount may have changed the owner or the group."""
-        if self._cache.kernel is None or caller.enforce:
-            return cred_of(caller)
-        attr = await result_of(self.getattr(ino, None))
-        known, valid = attr.fields, 0 if changes is None else changes.valid
-        mode = changes.mode if changes is not None and valid & FATTR_MODE else known.mode
-        cleared = stat.S_IMODE(known.mode ^ mode)
-        if changes is not None and valid & (FATTR_UID | FATTR_GID):
-            capability, gids = CAP_CHOWN, {known.gid, changes.gid if valid & FATTR_GID else known.gid}
-        elif stat.S_ISREG(known.mode) and cleared and not cleared & ~(known.mode & _SET_ID):
-            return cred_of(caller)  # without KILLPRIV_V2, the kernel clears set-id bits in the name of any writer
-        else:
-            capability, gids = CAP_FOWNER, {known.gid} if mode & stat.S_ISGID else set()
-        keeps_owner = changes is None or not valid & FATTR_UID or changes.uid == known.uid
-        if caller.uid == known.uid and keeps_owner and gids <= {caller.gid} and self._meta.is_leased(ino):
-            return cred_of(caller)  # the check would pass, and other credentials would end the batch (lease/batch.py)
-        return owner_cred(attr, caller, capability, gids) or cred_of(caller)
+    def _is_rechecked(self, caller: Caller) -> bool:
+        """Whether the caller is a plain user whose right to a change only the kernel has checked, perhaps with an old owner."""
+        return bool(caller.uid) and not caller.enforce and self._cache.kernel is not None
+
+    async def _may_precede_write(self, ino: int, mode: int) -> bool:
+        """Whether a chmod only clears the set-id bits of a file that is open for writing. Without KILLPRIV_V2, the kernel sends
+        that before a write, in the name of the writer."""
+        known = stat.S_IMODE((await result_of(self.getattr(ino, None))).fields.mode)
+        only_clears = stat.S_IMODE(mode) == without_suid(known) != known
+        return only_clears and any(one.writable and one.file.ino == ino for one in self._cache.handles.files.values())
+
+    async def _as_owner(
+        self,
+        change: pb.SetAttr | pb.SetXattr | pb.RemoveXattr,
+        changes: AttrChanges | None,
+        caller: Caller,
+        send: Callable[[], Awaitable[T]],
+    ) -> T:
+        """Check a change that needs the owner, and send it. If the service refuses it because another mount has changed the
+        owner or the group meanwhile, check again."""
+        attr = await result_of(self.getattr(change.ino, None))
+        for _ in range(_OWNER_CHECKS_MAX):
+            change.checked.CopyFrom(check_owner(attr, changes, caller))
+            try:
+                return await send()
+            except FsError as error:
+                if error.errno != errno.EPERM:
+                    raise
+                seen, attr = attr.fields, await self.ask_server(change.ino)
+                if (seen.uid, seen.gid) == (attr.fields.uid, attr.fields.gid):
+                    raise
+        raise FsError(errno.EPERM, f"other mounts keep changing the owner of inode {change.ino}; try again")
+
+    async def _change(self, request: pb.Request, caller: Caller) -> Attr:
+        file = self._files.get(request.setattr.ino)
+        return await self._send(request) if file is None else file.local(await self._change_open(file, request, caller))
 
     def _change_open(self, file: OpenFile, request: pb.Request, caller: Caller) -> Awaitable[Attr]:
         change = request.setattr
@@ -327,18 +354,21 @@ class Attributes:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
             await self._store_meanwhile(self._files[ino])
-        cred = await self._as_owner(ino, caller) if caller.uid and name in ACL_NAMES else cred_of(caller)
-        change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred, clear_setgid=kill_sgid)
-        await self._change_xattr(ino, pb.Request(setxattr=change))
+        change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred_of(caller), clear_setgid=kill_sgid)
+        request = pb.Request(setxattr=change)
+        await self._change_xattr(request, request.setxattr, caller)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:
         if name in ACL_NAMES and not self._acl:
             raise FsError(errno.EOPNOTSUPP)
-        cred = await self._as_owner(ino, caller) if caller.uid and name in ACL_NAMES else cred_of(caller)
-        change = pb.RemoveXattr(ino=ino, name=name, cred=cred)
-        await self._change_xattr(ino, pb.Request(removexattr=change))
+        request = pb.Request(removexattr=pb.RemoveXattr(ino=ino, name=name, cred=cred_of(caller)))
+        await self._change_xattr(request, request.removexattr, caller)
 
-    async def _change_xattr(self, ino: int, request: pb.Request) -> None:
+    def _change_xattr(self, request: pb.Request, change: pb.SetXattr | pb.RemoveXattr, caller: Caller) -> Awaitable[None]:
+        send = partial(self._send_xattr, change.ino, request)
+        return self._as_owner(change, None, caller, send) if change.name in ACL_NAMES and self._is_rechecked(caller) else send()
+
+    async def _send_xattr(self, ino: int, request: pb.Request) -> None:
         self._idle.flush(ino)  # first, because a chown clears capabilities
         tick = self._attrs.tick
         try:
@@ -377,6 +407,12 @@ class Attributes:
         statfs = StatFs(BLOCK_BYTES, blocks, max(0, blocks - used), files, max(0, files - found.inodes_used), NAME_MAX)
         self._statfs.put(ino, (self._clock(), statfs))
         return statfs
+
+
+def _needs_owner(valid: int) -> bool:
+    """Whether a change needs the owner. Write permission is enough to truncate, and to set both times to now."""
+    sets_time = valid & (FATTR_ATIME | FATTR_MTIME | _BOTH_NOW) and valid & _BOTH_NOW != _BOTH_NOW
+    return not valid & FATTR_SIZE and bool(sets_time or valid & (FATTR_MODE | FATTR_UID | FATTR_GID))
 
 
 def _commit_can_carry(file: OpenFile, change: pb.SetAttr, caller: Caller) -> bool:

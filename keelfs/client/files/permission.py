@@ -2,25 +2,27 @@
 
 There are three. When a create finds an existing file, the kernel has checked only the directory. So permission bits are checked
 here; for a file that may have an ACL the server is asked, with the caller's groups. And inode flags are unknown to the kernel
-of a FUSE mount. Before a change of permissions, it checks the owner and group that it has cached, however old they are. So the
-service checks them again. Everything else is checked by default_permissions.
+of a FUSE mount. Before a change of permissions, it checks the owner and group that it has cached, however old they are. So
+`check_owner` checks again. Everything else is checked by default_permissions.
 
 Privileges are capabilities in the user namespace of this process, which is that of the mount. The uid of a request does not
 show them: root may have dropped capabilities, and other users may have some. A process in a user namespace of its own has all
-capabilities there, and they do not count here. What /proc shows of a caller is reliable while it waits for our answer: its
-process number cannot be reused, and its credentials cannot change.
+capabilities there, and they count only in `check_owner`. What /proc shows of a caller is reliable while it waits for our
+answer: its process number cannot be reused, and its credentials cannot change.
 """
 
 from __future__ import annotations
 
+import errno
 import os
-from collections.abc import Set
-from functools import cache
+import stat
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, inode_flags_of
-from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, Caller
+from keelfs.client.operations import APPEND_FL, FATTR_GID, FATTR_MODE, FATTR_UID, IMMUTABLE_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
 
 CAP_CHOWN: Final = 0
@@ -63,14 +65,16 @@ def groups_of(pid: int) -> frozenset[int]:
 def capabilities_of(pid: int) -> int:
     """The effective capabilities of a process, one bit each. 0 if it is not visible or in another user namespace."""
     capabilities = int(_status_of(pid).get("CapEff", "0"), 16)
-    if not capabilities:
-        return 0
+    return capabilities if capabilities and _shares_user_namespace(pid) else 0
+
+
+def _shares_user_namespace(pid: int) -> bool:
     try:
-        return capabilities if os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user") else 0
+        return os.readlink(f"/proc/{pid}/ns/user") == os.readlink("/proc/self/ns/user")
     except PermissionError:  # normal for a mount that is not root, as in a mount pod
-        return capabilities if os.geteuid() != 0 and _has_all_users(pid) else 0
+        return os.geteuid() != 0 and _has_all_users(pid)
     except OSError:
-        return 0
+        return False
 
 
 def _has_all_users(pid: int) -> bool:
@@ -86,30 +90,63 @@ def is_capable(caller: Caller, capability: int) -> bool:
     return bool(capabilities_of(caller.pid) >> capability & 1) or is_lent_root(caller)
 
 
-def is_privileged_over(uid: int, caller: Caller, capability: int) -> bool:
-    """Whether the request has this capability in a user namespace that maps the uid (user_namespaces(7)). Credentials that the
-    process has borrowed, as from overlayfs, count as capable. False if the process is not visible."""
-    status = _status_of(caller.pid)
-    is_borrowed = status.get("Uid", "").split()[3:] not in ([], [str(caller.uid)])
-    if not (is_borrowed or int(status.get("CapEff", "0"), 16) >> capability & 1):
-        return False
+def _maps(pid: int, table: str, number: int) -> bool:
+    """Whether a process in another user namespace has one of our IDs in its uid_map or gid_map (user_namespaces(7))."""
     try:
-        lines = Path(f"/proc/{caller.pid}/uid_map").read_text().splitlines()
+        lines = Path(f"/proc/{pid}/{table}").read_text().splitlines()
     except OSError:
         return False
-    # The second column has this process's IDs, unless the caller is in the same namespace.
-    ranges = [[int(word) for word in line.split()] for line in lines]
-    return is_capable(caller, capability) or any(first <= uid < first + count for _, first, count in ranges)
+    return any(int(first) <= number < int(first) + int(count) for _, first, count in map(str.split, lines))
 
 
-def owner_cred(attr: Attr, caller: Caller, capability: int, gids: Set[int]) -> pb.Cred | None:
-    """The credentials with which the service repeats the kernel's check of the owner, and of the membership in `gids`. None: a
-    capability allows the change. If the caller's groups are not visible, the kernel's word counts for them."""
-    is_owner = caller.uid == attr.fields.uid
-    if (gids or not is_owner) and is_privileged_over(attr.fields.uid, caller, capability):
-        return None
-    groups = gids & groups_of(caller.pid) if gids and _status_of(caller.pid) else gids
-    return pb.Cred(uid=caller.uid, gid=caller.gid, groups=sorted(groups), enforce=True)
+class _Process:
+    """The groups and capabilities of a caller. Its status is read once, and only if the request does not give the answer."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+
+    @cached_property
+    def _status(self) -> dict[str, str]:
+        return _status_of(self._caller.pid)
+
+    def is_borrowing(self) -> bool:
+        """Whether the request has another uid than the process. overlayfs, for example, lends credentials."""
+        return self._status.get("Uid", "").split()[3:] not in ([], [str(self._caller.uid)])
+
+    def in_group(self, gid: int) -> bool:
+        """Whether the caller is a member. If the process is not visible, the kernel's check has to suffice."""
+        return gid == self._caller.gid or not self._status or str(gid) in self._status.get("Groups", "").split()
+
+    def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
+        """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
+        capabilities, and a process that is not visible has none."""
+        pid = self._caller.pid
+        if not (self.is_borrowing() or int(self._status.get("CapEff", "0"), 16) >> capability & 1):
+            return False
+        return _shares_user_namespace(pid) or (_maps(pid, "uid_map", uid) and (gid is None or _maps(pid, "gid_map", gid)))
+
+
+def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.OwnerCheck:
+    """Check a change of the owner, the group, the mode, the times or (no `changes`) an ACL by the rules of Linux. Raises
+    FsError (EPERM), or returns what the service must compare."""
+    known, process = attr.fields, _Process(caller)
+    valid = FATTR_MODE if changes is None else changes.valid
+    mode = changes.mode if changes is not None and valid & FATTR_MODE else known.mode
+    uid = changes.uid if changes is not None and valid & FATTR_UID else known.uid
+    gid = changes.gid if changes is not None and valid & FATTR_GID else known.gid
+    is_owner, is_chown = caller.uid == known.uid, bool(valid & (FATTR_UID | FATTR_GID))
+    if is_chown:
+        is_allowed = is_owner and uid == known.uid and (gid == known.gid or process.in_group(gid))
+        is_allowed = is_allowed or process.is_capable_over(CAP_CHOWN, known.uid, known.gid)
+    else:
+        is_allowed = is_owner or process.is_capable_over(CAP_FOWNER, known.uid)
+    if not is_allowed:
+        raise FsError(errno.EPERM, f"inode {attr.ino} belongs to {known.uid}:{known.gid}, so uid {caller.uid} may not do this")
+    if not mode & stat.S_ISGID or not (is_chown or valid & FATTR_MODE):
+        return pb.OwnerCheck(uid=known.uid, gid=known.gid if is_chown else None)
+    keeps = process.in_group(gid if valid & FATTR_MODE else known.gid)
+    keeps = keeps or process.is_capable_over(CAP_FSETID, known.uid, known.gid)
+    return pb.OwnerCheck(uid=known.uid, gid=known.gid, clears_setgid=not keeps)
 
 
 def keeps_set_id(caller: Caller) -> bool:
@@ -125,11 +162,8 @@ def keeps_setgid(attr: Attr, caller: Caller) -> bool:
 
 
 def is_lent_root(caller: Caller) -> bool:
-    """Whether the request comes from root, but the process does not run as root. overlayfs, for example, lends credentials."""
-    if caller.uid != 0:
-        return False
-    uids = _status_of(caller.pid).get("Uid", "").split()
-    return len(uids) == 4 and uids[3] != "0"
+    """Whether the request comes from root, but the process does not run as root."""
+    return caller.uid == 0 and _Process(caller).is_borrowing()
 
 
 def flags_allow(attr: Attr, flags: int) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 from typing import Final
 
-from keelfs.core.entry import Cred
+from keelfs.core.entry import Cred, OwnerCheck
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage
 from keelfs.core.inode.inode_flags import APPEND, require_free, require_mutable, require_no_junction
@@ -57,6 +57,12 @@ def require(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> None:
     """EACCES unless mode and ACL grant all of `mask`."""
     if cred.enforce and not allowed(txn, inode, mask, cred):
         raise FsError(errno.EACCES, f"inode {inode.ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
+
+
+def require_as_checked(inode: Inode, checked: OwnerCheck) -> None:
+    """EPERM unless the inode still has the owner and the group with which the mount has checked the change."""
+    if checked.uid not in (None, inode.uid) or checked.gid not in (None, inode.gid):
+        raise FsError(errno.EPERM, f"another mount has changed the owner or the group of inode {inode.ino}")
 
 
 def require_owner(inode: Inode, cred: Cred) -> None:

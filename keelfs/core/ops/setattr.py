@@ -36,6 +36,7 @@ from keelfs.core.inode.permission import (
     is_owner,
     may_set_setgid,
     require,
+    require_as_checked,
     require_owner,
     without_suid,
 )
@@ -76,6 +77,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetAttr) -> Result:
     if not valid:
         return Result(0, "", inode)
     _require_size(txn, inode, op, valid)
+    require_as_checked(inode, op.checked)
     if op.cred.enforce:
         _require_owner_rights(txn, inode, op, valid)
     if valid & _MODE and inode.is_symlink:
@@ -159,13 +161,13 @@ def _mode_after(inode: Inode, op: SetAttr, valid: int) -> int:
     gid = op.gid if valid & _GID else inode.gid
     if valid & _MODE:
         mode = mode & 0o170000 | op.mode & 0o7777
-        if not may_set_setgid(gid, cred):
+        if op.checked.clears_setgid or not may_set_setgid(gid, cred):
             mode &= ~S_ISGID
     if inode.is_dir:
         return mode
     if valid & _OWNERSHIP:
         mode = without_suid(mode)
-        if not may_set_setgid(inode.gid, cred):
+        if op.checked.clears_setgid or not may_set_setgid(inode.gid, cred):
             mode &= ~S_ISGID
     if valid & _KILL or (valid & _SIZE and cred.enforce and cred.uid != 0):
         mode = without_suid(mode)

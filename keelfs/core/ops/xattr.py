@@ -48,7 +48,7 @@ def remove_xattr(txn: WriteTxn, ctx: Context, op: RemoveXattr) -> Result:
     space = xattrs.require_name(op.name)
     inode = load_for(txn, ctx, op.ino)
     if op.name in acl.NAMES:
-        return Result(0, "", acl_change.remove_acl(txn, ctx, inode, op.name, op.cred))
+        return Result(0, "", acl_change.remove_acl(txn, ctx, inode, op))
     xattrs.require_change(txn, inode, space, op.cred)
     key = keys.xattr(op.ino, op.name)
     before = txn.get(key)

@@ -13,12 +13,12 @@ from __future__ import annotations
 import errno
 
 from keelfs.core.context import Context
-from keelfs.core.entry import Cred, SetXattr
+from keelfs.core.entry import RemoveXattr, SetXattr
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, usage, xattrs
 from keelfs.core.inode.acl import Acl
 from keelfs.core.inode.inode_flags import require_free
-from keelfs.core.inode.permission import S_ISGID, may_set_setgid, require_owner
+from keelfs.core.inode.permission import S_ISGID, may_set_setgid, require_as_checked, require_owner
 from keelfs.core.model import Inode
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -40,23 +40,25 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
     if op.name == acl.DEFAULT and wanted and not inode.is_dir:
         raise FsError(errno.EACCES, f"inode {inode.ino} is not a directory: it has no default ACL")
     require_owner(inode, op.cred)
+    require_as_checked(inode, op.checked)
     if not wanted:
         return _removed(txn, ctx, inode, op.name)
     acl.require_valid(wanted)
     if op.name == acl.DEFAULT:
         return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
     mode = inode.mode & ~0o777 | acl.mode_bits(wanted)
-    if op.clear_setgid or not may_set_setgid(inode.gid, op.cred):
+    if op.clear_setgid or op.checked.clears_setgid or not may_set_setgid(inode.gid, op.cred):
         mode &= ~S_ISGID
     return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
 
 
-def remove_acl(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, cred: Cred) -> Inode:
+def remove_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: RemoveXattr) -> Inode:
     """Remove one of the inode's ACLs; no error if it has none. Stores and returns the changed inode."""
     require_free(inode)
     require_support(txn, inode)
-    require_owner(inode, cred)
-    return _removed(txn, ctx, inode, name)
+    require_owner(inode, op.cred)
+    require_as_checked(inode, op.checked)
+    return _removed(txn, ctx, inode, op.name)
 
 
 def number_of(inode: Inode, name: bytes) -> int:
