@@ -140,3 +140,18 @@ def test_other_calls_that_only_root_may_make(owned: dict[str, Path]) -> None:
         assert as_user(BOB, apart(NEW_USER, call)) in ("EPERM", "EACCES", "ENODATA", "EINVAL"), name
     assert as_user(BOB, apart(NEW_USER, lambda: os.listxattr(bobs))) == []
     assert os.listxattr(bobs) == ["trusted.secret"]
+
+
+def test_root_of_a_user_namespace_may_change_the_files_that_it_maps(here: Path) -> None:
+    here.chmod(0o755)
+    (here / "f").touch()
+    os.chown(here / "f", 2001, 3001)
+    script = "echo; read go; chown 2:2 f && chmod 2755 f && touch -d @5 f"
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(["unshare", "-U", "sh", "-c", script], cwd=here, user=2000, group=3000, **pipes) as child:
+        assert child.stdout is not None
+        child.stdout.readline()
+        Path(f"/proc/{child.pid}/uid_map").write_text("0 2000 3")
+        Path(f"/proc/{child.pid}/gid_map").write_text("0 3000 3")
+    found = (here / "f").stat()
+    assert (found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode), found.st_mtime) == (2002, 3002, 0o2755, 5)
