@@ -4,7 +4,8 @@ The default driver is fuseclient/kernel. Because of pyfuse3, this one lacks:
 - DONT_MASK: the kernel applies the umask even where a default ACL overrides it. So a new file inherits the ACL, but with
   no more permissions than the umask leaves.
 - fallocate, copy_file_range, SEEK_DATA/SEEK_HOLE, O_TMPFILE, ioctl (inode flags), statx, syncfs and locks across mounts.
-- HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes.
+- HANDLE_KILLPRIV_V2: the kernel clears set-id bits with a separate setattr, after checking the attributes. It sends none for a
+  direct write, such as an append, and pyfuse3 does not name the writer. So a direct write clears them even if root makes it.
 - The file handle in getattr, INTERRUPT, takeover and passthrough.
 - The caller of a request on an open file, and of getattr: `keelfs client profile` and `keelfs client log` show no process or
   user for them.
@@ -24,6 +25,7 @@ import errno
 import inspect
 import os
 import stat
+import time
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -36,7 +38,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client import operations as o
 from keelfs.client.attr import Attr
-from keelfs.client.files.permission import keeps_setgid
+from keelfs.client.files.permission import keeps_set_id, keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
 from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
 from keelfs.core.inode.acl import ACCESS
@@ -67,6 +69,8 @@ _FIELDS: Final = (
     ("update_mtime", o.FATTR_MTIME),
     ("update_ctime", o.FATTR_CTIME),
 )
+_BOTH_NOW: Final = o.FATTR_ATIME_NOW | o.FATTR_MTIME_NOW
+_TOUCH_AGE_MAX_NS: Final = 60 * _NS  # how long a request may have waited for the driver
 
 
 class Handle(NamedTuple):
@@ -242,7 +246,13 @@ class Adapter(pyfuse3.Operations):
             ctime_ns=attr.st_ctime_ns,
         )
         handle = None if fh is None else self._handle(fh).fh
-        made = await self._ask("setattr", self.nodes.ino(inode), changes, handle, _caller(ctx))
+        ino, caller = self.nodes.ino(inode), _caller(ctx)
+        try:
+            made = await self._ask("setattr", ino, changes, handle, caller)
+        except pyfuse3.FUSEError as refusal:
+            if refusal.errno != errno.EPERM or not _may_be_touch(changes):
+                raise
+            made = await self._ask("setattr", ino, changes._replace(valid=changes.valid | _BOTH_NOW), handle, caller)
         if not fields.update_size:  # see fuseclient/kernel/routes.py for the reason
             await self._dropped(made.ino)
         return self._attributes(made)
@@ -288,8 +298,10 @@ class Adapter(pyfuse3.Operations):
         return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
 
     async def open(self, inode: int, flags: int, ctx: Any) -> Any:
-        ino = self.nodes.ino(inode)
-        file = await self._ask("open", ino, flags, _caller(ctx))
+        ino, caller = self.nodes.ino(inode), _caller(ctx)
+        if flags & os.O_TRUNC and not keeps_set_id(caller):  # the kernel sends no setattr for this truncation
+            flags |= o.OPEN_KILL_PRIV
+        file = await self._ask("open", ino, flags, caller)
         await self._dropped(ino)
         return self._file(ino, file)
 
@@ -308,7 +320,7 @@ class Adapter(pyfuse3.Operations):
 
     async def write(self, fh: int, off: int, buf: bytes) -> Any:
         handle = self._handle(fh)
-        size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), False)
+        size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
         self._totals.written_bytes += size
         self.notifications.changed_here(handle.ino)
         return size
@@ -358,6 +370,12 @@ class Adapter(pyfuse3.Operations):
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
         handle = self._handle(fh)
         await self._ask("fsyncdir", handle.ino, handle.fh)
+
+
+def _may_be_touch(changes: AttrChanges) -> bool:
+    """Whether a change may mean "set both times to now", which needs no owner. pyfuse3 passes that on as explicit times."""
+    is_recent = 0 <= time.time_ns() - changes.mtime_ns < _TOUCH_AGE_MAX_NS
+    return changes.valid == o.FATTR_ATIME | o.FATTR_MTIME and changes.atime_ns == changes.mtime_ns and is_recent
 
 
 def _caller(ctx: Any) -> Caller:

@@ -21,7 +21,7 @@ from tests.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.cluster import Cluster
 from tests.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
 from tests.fuse.test_fuse_programs import needs, sh
-from tests.fuse.users import USERS
+from tests.fuse.users import BOB, USERS, as_user
 
 GROUPS = sorted({case.name.split()[0] for case in CASES})
 
@@ -110,6 +110,24 @@ def test_the_pyfuse3_driver_differs_only_under_a_umask(through_pyfuse3: Path, lo
         compare(through_pyfuse3 / group, local, group)
     finally:
         os.umask(before)
+
+
+@pytest.mark.parametrize("flags", [0, os.O_APPEND, os.O_DIRECT, os.O_TRUNC], ids=["cached", "append", "direct", "truncate"])
+def test_a_write_through_the_pyfuse3_driver_clears_set_id_bits(through_pyfuse3: Path, flags: int) -> None:
+    """The kernel sends a chmod in the writer's name before a cached write, and nothing before a direct one."""
+    (path := through_pyfuse3 / f"set-id-{flags}").touch()
+    path.chmod(0o6777)
+    data = b"" if flags == os.O_TRUNC else b"x"
+    assert as_user(BOB, lambda: os.write(os.open(path, os.O_WRONLY | flags), data)) == len(data)
+    assert path.stat().st_mode & 0o7777 == 0o777
+
+
+def test_a_writer_may_touch_a_file_through_the_pyfuse3_driver(through_pyfuse3: Path) -> None:
+    (path := through_pyfuse3 / "touched").touch()
+    path.chmod(0o666)
+    os.utime(path, (1, 1))
+    assert as_user(BOB, lambda: os.utime(path)) is None
+    assert path.stat().st_mtime > 1
 
 
 def test_the_pyfuse3_driver_applies_the_umask_to_an_inherited_acl(through_pyfuse3: Path) -> None:
