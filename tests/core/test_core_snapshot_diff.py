@@ -96,7 +96,8 @@ async def require_exact(seed: int, steps: int) -> int:
             assert sorted(found) == compared(run.copies[one.number], run.copies[other.number]), (seed, step, one, other)
             if world.txn.get(keys.tree(one.directory)) is not None:
                 live = await Direct(world, one.directory).diff(one.number)
-                now = copy_of(world.txn, one.directory, TRASH)  # a Sweep of the diff may have removed `.trash`
+                # A Sweep of the diff may have removed `.trash`, or the directory itself.
+                now = {} if world.txn.get(keys.tree(one.directory)) is None else copy_of(world.txn, one.directory, TRASH)
                 assert sorted(live) == compared(run.copies[one.number], now), (seed, step, one)
             count += len(found)
     return count

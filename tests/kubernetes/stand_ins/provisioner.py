@@ -18,7 +18,7 @@ from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from tests.kubernetes.stand_ins import objects
 from tests.kubernetes.stand_ins.objects import CONTENT, SNAPSHOT, at, secret_in
-from tests.kubernetes.stand_ins.queue import Duty
+from tests.kubernetes.stand_ins.queue import Duty, Postponed
 from tests.kubernetes.stand_ins.sidecar import CallFailed, Sidecar
 
 _PROVISIONED_BY: Final = "pv.kubernetes.io/provisioned-by"
@@ -66,7 +66,7 @@ class Provisioner(Sidecar):
             raise ClientError(f'storageclass "{spec["storageClassName"]}" not found')
         attempt = claim["metadata"]["uid"], chosen["metadata"]["uid"]
         if time.monotonic() < self._delayed_s.get(attempt, 0):
-            raise ClientError("the next attempt waits, because the driver has answered InvalidArgument")
+            raise Postponed("the next attempt waits, because the driver has answered InvalidArgument")
         if chosen["volumeBindingMode"] == "WaitForFirstConsumer" and not at(claim, "metadata", "annotations", _SELECTED_NODE):
             return
         await self.api.event(claim, "Provisioning", "External provisioner is provisioning volume")

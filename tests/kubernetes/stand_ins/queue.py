@@ -13,6 +13,10 @@ from keelfs.csi.api import Api, Json, Kind
 from keelfs.csi.informer import Informer
 
 
+class Postponed(ClientError):
+    """The work is tried again later, and no event says so."""
+
+
 @dataclass(frozen=True)
 class Duty:
     kind: Kind
@@ -59,7 +63,7 @@ class Queue:
                 print(self._duty.failure, key, error, flush=True)
                 asyncio.get_running_loop().call_later(min(2 ** self._failures[key], self._retry_max_s), self._add, key)
                 self._failures[key] += 1
-                if one:
+                if one and not isinstance(error, Postponed):
                     await self._api.event(one, self._duty.failure, str(error), warning=True)
             self._running.remove(key)
             if key in self._changed:
