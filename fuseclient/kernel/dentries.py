@@ -9,11 +9,17 @@ other mounts, so two mounts could wait for each other. Three rules make that rar
 - The kernel does not cache that a name is missing.
 - A name that the kernel would look up anyway needs no notification.
 - The names of a *contended* directory, which another mount has just changed, get no lifetime.
+
+The kernel has one name for a directory, and keeps it after it has expired. When a lookup finds the directory in another parent,
+the kernel moves that name. It cannot do so within rename(2), which holds the lock that it needs, and the call fails with ESTALE
+(__d_unalias in fs/dcache.c). The kernel repeats such a call once, so the driver drops the former name before the caller's next
+lookup. If the kernel has moved the name, this has no effect.
 """
 
 from __future__ import annotations
 
 import errno
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from time import monotonic
 from typing import Final, TypeAlias
@@ -36,6 +42,8 @@ _SWEEP_MIN: Final = 10_000
 
 #: The inode, the time when the name expires, and `replies.identity_of`. A plain tuple, which the garbage collector ignores.
 Dentry: TypeAlias = tuple[int, float, int]
+Place: TypeAlias = tuple[int, bytes]  # a parent and a name
+_DIRECTORY: Final = stat.S_IFDIR >> 12  # in the lowest four bits of an identity
 _MISSING: Final[Dentry] = (0, 0.0, 0)
 
 _log = get_logger(__name__)
@@ -54,6 +62,7 @@ class Dentries:
         self._names: dict[int, dict[bytes, Dentry]] = {}  # by directory
         self._until_s: dict[int, float] = {}  # by directory: when its last name expires
         self._contended: Recent[int, float] = Recent(_CONTENDED_MAX)  # until when
+        self._places: dict[int, Place] = {}  # the last name of each directory
         self._forgotten = 0
 
     def __len__(self) -> int:
@@ -72,7 +81,22 @@ class Dentries:
         if ttl_s:
             until_s = self._until_s[parent] = self._clock() + ttl_s + _WAKING_S
         for name, attr in entries:
-            names[name] = (attr.ino, until_s, identity_of(attr))
+            ino, identity = attr.ino, identity_of(attr)
+            names[name] = (ino, until_s, identity)
+            if identity & 0xF == _DIRECTORY:
+                self._places[ino] = (parent, name)
+
+    def place_elsewhere(self, ino: int, parent: int) -> Place | None:
+        """The name that the kernel has for a directory, unless it is in this parent."""
+        place = self._places.get(ino)
+        return None if place is None or place[0] == parent or ino not in self._nodes else place
+
+    def remove_former(self, ino: int, place: Place) -> bool:
+        """Remove a directory's former name. False: it has that name again, or another inode has it."""
+        if self._places.get(ino) == place or (self.get(*place) or (ino,))[0] != ino:
+            return False
+        self.remove(*place)
+        return True
 
     def is_cached(self, parent: int, name: bytes) -> bool:
         """Whether the kernel may use the name without a lookup."""
@@ -83,7 +107,7 @@ class Dentries:
         names = self._names.get(parent)
         return names is not None and names.pop(name, _MISSING)[1] > self._clock()
 
-    def before_rename(self, *places: tuple[int, bytes]) -> None:
+    def before_rename(self, *places: Place) -> None:
         """Give both names the longer lifetime. The kernel moves the lifetime with the file, and another mount may change the
         new name before the reply."""
         until_s = max((self.get(*place) or _MISSING)[1] for place in places)
@@ -92,12 +116,14 @@ class Dentries:
             self._names.setdefault(parent, {})[name] = (ino, until_s, identity)
             self._until_s[parent] = max(until_s, self._until_s.get(parent, 0.0))
 
-    def renamed(self, old: tuple[int, bytes], new: tuple[int, bytes], *, exchanged: bool) -> None:
+    def renamed(self, old: Place, new: Place, *, exchanged: bool) -> None:
         """Record a rename that has succeeded."""
         moved, replaced = (self._names.get(parent, {}).pop(name, None) for parent, name in (old, new))
         for (parent, name), dentry in ((new, moved), (old, replaced if exchanged else None)):
             if dentry is not None:
                 self._names.setdefault(parent, {})[name] = dentry
+                if dentry[0] in self._places:
+                    self._places[dentry[0]] = (parent, name)
 
     def contend(self, directory: int) -> None:
         """Record that another mount changes the directory."""
@@ -126,6 +152,7 @@ class Dentries:
         if self._forgotten < max(_SWEEP_MIN, len(self._nodes) // 2):
             return
         self._forgotten, nodes, now_s = 0, self._nodes, self._clock()
+        self._places = {ino: place for ino, place in self._places.items() if ino in nodes}
         for directory, names in list(self._names.items()):
             for name in [name for name, (ino, until_s, _) in names.items() if ino not in nodes and (ino or until_s < now_s)]:
                 del names[name]

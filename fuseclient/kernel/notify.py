@@ -35,7 +35,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.cache.staleness import Overtakes
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers, without_old_pages
-from keelfs.fuseclient.kernel.dentries import Dentries
+from keelfs.fuseclient.kernel.dentries import Dentries, Place
 from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
@@ -267,6 +267,12 @@ class KernelNotifier:
             self.expire_entry(parent, name)
         elif self._directory_changes(parent) and self._dentries.remove(parent, name):
             self.names.put((parent, name), self._drop_name(self._dentries, parent, name))
+
+    async def drop_former_name(self, ino: int, place: Place) -> None:
+        """Drop the name that a moved directory had (dentries.py). Waits as in `_clear`."""
+        if self._dentries is not None and self._dentries.remove_former(ino, place):
+            self.names.put(place, self._drop_name(self._dentries, *place))
+            await self._clear(self.names.settled(), 0.0, {})
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
         """The thread may write this much later. If the kernel has the new name by then, that may have mounts of its own."""

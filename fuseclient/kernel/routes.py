@@ -18,8 +18,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
+from keelfs.base.bounded import BoundedMap
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.files.permission import keeps_set_id
@@ -38,7 +40,7 @@ from keelfs.client.statistics.meter import Totals
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.callers import locks_open_file
-from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, warn_of_limited_lifetime
+from keelfs.fuseclient.kernel.dentries import KEEPS_NAME, Dentries, Place, warn_of_limited_lifetime
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.programs import Programs
@@ -47,6 +49,7 @@ from keelfs.fuseclient.kernel.replies import Replies
 from keelfs.protos.lease_times import CACHED_S
 
 Reply: TypeAlias = "bytes | list[Buffer]"
+_CALLERS_MAX: Final = 1000
 
 
 class Port:
@@ -73,8 +76,9 @@ class Port:
         self.totals = totals or Totals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        # Without a lifetime, the answer to a lookup may depend on the caller. So `kept_name` must not replace an error.
-        self.tracks_names = self.nodes.is_exact and operations.entry_ttl_s > 0
+        #: By the process whose last lookup has found a moved directory: that directory, and its former name (dentries.py).
+        self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
+        self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
         self._uncached = self._replies(0, 0)
         self._contended = self._replies(0, operations.attr_ttl_s)
@@ -89,7 +93,7 @@ class Port:
 
     def limit_name_lifetime(self, why: str) -> None:
         """Let names expire within CACHED_S, because the driver cannot always expire them itself."""
-        if self.tracks_names and self._usual.entry_ttl_s > CACHED_S:
+        if self.caches_names and self._usual.entry_ttl_s > CACHED_S:
             warn_of_limited_lifetime(why)
             self._usual = self._replies(CACHED_S, self.operations.attr_ttl_s)
 
@@ -158,7 +162,30 @@ class Route:
 def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return port.operations.attributes.getattr(ino, None)
-    return port.operations.names.lookup(ino, r.name, caller)
+    if port.moved and caller.pid in port.moved:
+        return _lookup_after_drop(port, ino, r, caller)
+    found = port.operations.names.lookup(ino, r.name, caller)
+    if isinstance(found, Attr):
+        return _note_move(port, ino, r, caller, found)
+    return None if found is None else _await_lookup(port, ino, r, caller, found)
+
+
+async def _lookup_after_drop(port: Port, ino: int, r: codec.Named, caller: Caller) -> Attr | None:
+    await port.notifier.drop_former_name(*port.moved.pop(caller.pid))
+    return await _await_lookup(port, ino, r, caller, result_of(port.operations.names.lookup(ino, r.name, caller)))
+
+
+async def _await_lookup(port: Port, ino: int, r: codec.Named, caller: Caller, found: Awaitable[Attr | None]) -> Attr | None:
+    attr = await found
+    return None if attr is None else _note_move(port, ino, r, caller, attr)
+
+
+def _note_move(port: Port, parent: int, r: codec.Named, caller: Caller, attr: Attr) -> Attr:
+    """Record it if a lookup has found a directory that the kernel has in another parent. Returns `attr`."""
+    place = port.dentries.place_elsewhere(attr.ino, parent)
+    if place is not None and r.name not in _NO_NAMES:
+        port.moved.put(caller.pid, (attr.ino, place))
+    return attr
 
 
 def _kills(port: Port, ino: int, caller: Caller) -> bool:
@@ -420,7 +447,7 @@ def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
     chosen = (port.doubtful() if port.doubts_acls and port.notifier.has_old_acls(attr.ino) else port).replies_in(parent)
     port.nodes.add(attr.ino)
-    if port.tracks_names and name not in _NO_NAMES:
+    if port.nodes.is_exact and name not in _NO_NAMES:
         port.dentries.add(parent, ((name, attr),), chosen.entry_ttl_s)
     return chosen
 
@@ -445,7 +472,7 @@ def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | N
 def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
     """The reply to a LOOKUP that has failed although the name may still exist, if the kernel has that name. An error would
     detach the mounts below it. The kernel ignores the reply's attributes, so its next request fails in place of this one."""
-    known = port.dentries.get(ino, r.name)
+    known = port.dentries.get(ino, r.name) if port.caches_names else None  # otherwise the error may depend on the caller
     if known is None or known[0] not in port.nodes or code in (errno.ENOENT, errno.ESTALE, errno.ENOTDIR):
         return None
     if port.notifier.ends.is_deferred(known[0]):  # no invalidation may be sent, so the kernel would believe the attributes
@@ -550,7 +577,7 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
     port.nodes.add_all([attr.ino for _, attr in listing.referenced])
-    if port.tracks_names:
+    if port.nodes.is_exact:
         port.dentries.add(ino, listing.referenced, chosen.entry_ttl_s)
     return replies.body(unique, listing.body)
 

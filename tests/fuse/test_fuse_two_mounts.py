@@ -261,3 +261,21 @@ def test_a_reader_gets_no_zeros_beyond_the_end_of_a_file_that_another_mount_has_
             found = b"".join(iter(partial(file.read, 8192), b""))
         assert len(found) == size
         assert found == data[:size]
+
+
+@pytest.mark.parametrize(("options", "target"), [((), "first"), (("--entry-cache", "0"), "third")], ids=["back", "uncached"])
+def test_a_directory_that_another_mount_has_moved_can_be_renamed(
+    cluster: Cluster, here: Path, options: tuple[str, ...], target: str
+) -> None:
+    """The kernel still had its expired former name, could not move that within rename(2), and gave ESTALE."""
+    for name in ("first/moved", "second", "third"):
+        (here / name).mkdir(parents=True)
+    (here / "first/moved/file").touch()
+    top = cluster.mount("renaming", *options) / here.name
+    os.listdir(top / "first")
+    (here / "first/change").touch()  # the names of a contended directory get no lifetime
+    (top / "first/moved/file").stat()
+    (here / "first/moved").rename(here / "second/moved")
+    (top / "second/moved").rename(top / target / "moved")
+    assert os.listdir(here / target / "moved") == ["file"]
+    cluster.unmount("renaming")

@@ -15,7 +15,7 @@ from tests.system.model import AREAS, OpenFile, Place, area_of
 from tests.system.plan import Kind, verb
 from tests.system.step import NAMES, ROOT, SIZES, USER, Skip, Step
 from tests.system.tree import SET_TIMES_END_NS, difference
-from tests.system.world import MOUNTS
+from tests.system.world import HELD, MOUNTS
 
 _MODES: Final = (0o777, 0o777, 0o755, 0o666, 0o644, 0o600, 0o070)
 _XATTRS: Final = ("user.one", "user.two", "trusted.three")
@@ -150,7 +150,13 @@ def mkdir(step: Step) -> None:
 
 @verb(Kind.FILES, weight=20)
 def rename(step: Step) -> None:
-    step.call(os.rename, old := step.entry(), step.name(old))
+    places = (old := step.entry(), step.name(old))
+    if step.mount == HELD or step.model.open_on(step.mount):
+        # The reference asks for a stat if another mount has moved a directory that is in use here, or was before a takeover.
+        for place in places:
+            if (step.model.top / place).is_dir():
+                os.path.lexists(step.top / place)
+    step.call(os.rename, *places)
 
 
 @verb(Kind.FILES, weight=6)
