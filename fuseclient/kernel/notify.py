@@ -268,11 +268,13 @@ class KernelNotifier:
         elif self._directory_changes(parent) and self._dentries.remove(parent, name):
             self.names.put((parent, name), self._drop_name(self._dentries, parent, name))
 
-    async def drop_former_name(self, ino: int, place: Place) -> None:
-        """Drop the name that a moved directory had (dentries.py). Waits as in `_clear`."""
+    async def drop_former_name(self, ino: int, place: Place, *, locked: int) -> None:
+        """Drop the name that a moved directory had (dentries.py). This waits as `_clear` does, unless the name is in the
+        directory that the caller has `locked`."""
         if self._dentries is not None and self._dentries.remove_former(ino, place):
             self.names.put(place, self._drop_name(self._dentries, *place))
-            await self._clear(self.names.settled(), 0.0, {})
+            if place[0] != locked:
+                await self._clear(self.names.settled(), 0.0, {})
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
         """The thread may write this much later. If the kernel has the new name by then, that may have mounts of its own."""

@@ -171,7 +171,7 @@ def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 
 
 async def _lookup_after_drop(port: Port, ino: int, r: codec.Named, caller: Caller) -> Attr | None:
-    await port.notifier.drop_former_name(*port.moved.pop(caller.pid))
+    await port.notifier.drop_former_name(*port.moved.pop(caller.pid), locked=ino)
     return await _await_lookup(port, ino, r, caller, result_of(port.operations.names.lookup(ino, r.name, caller)))
 
 

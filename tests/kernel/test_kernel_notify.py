@@ -236,3 +236,12 @@ def test_a_descriptor_of_its_own() -> None:
     listener.notifier.close()
     assert listener.messages(1) == [b""], "it is still open"
     listener.ours.close()
+
+
+def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Listener) -> None:
+    """After a stat of a moved directory, the program's next lookup in the former parent took a second."""
+    listener.dentries.remove(9, b"a")
+    listener.notifier.start(expires_names=True)
+    with listener.notifier.names.wake, pytest.raises(StopIteration):  # the thread cannot write meanwhile
+        listener.notifier.drop_former_name(20, (9, b"a"), locked=9).send(None)
+    assert listener.messages(1) == [notify.inval_entry(9, b"a", 0)]
