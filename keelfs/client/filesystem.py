@@ -14,12 +14,14 @@ Callers use the parts directly, as in `files.io.read`. Only what needs several p
 from __future__ import annotations
 
 import errno
+import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.client.cache.attr_cache import LIMIT as ATTRS_MAX
 from keelfs.client.cache.dir_cache import HUGE
 from keelfs.client.cache.dir_cache import LIMIT as ENTRIES_MAX
@@ -42,6 +44,8 @@ from keelfs.protos.lease_times import CACHED_S
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_api import MetaApi
+
+_log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +135,15 @@ class FileSystem:
         if cache.meta.attachment.uncached != self._is_uncached:
             self._is_uncached = cache.meta.attachment.uncached
             cache.always_asks = self._is_strong or self._is_uncached
+            fields = {"process": os.getpid(), "root": cache.root}
+            if self._is_uncached:
+                _log.warning(
+                    "this mount has lost the right to cache, because it has delayed other mounts. For a minute or more, it is "
+                    "slow, and its open files show their changes a moment late. Check whether its machine is overloaded",
+                    **fields,
+                )
+            else:
+                _log.info("this mount has regained the right to cache", **fields)
             if cache.kernel is not None:
                 cache.kernel.allow_caching(not self._is_uncached)
 

@@ -34,6 +34,7 @@ GROUPS: Final = (1, 2)
 #: For whatever must come back after a fault, also on a busy machine.
 RECOVERY_S: Final = 180.0
 
+_RIGHT_TO_CACHE: Final = re.compile(r"has (lost|regained) the right to cache.* process=(\d+) root=(\d+)")
 _COMPLAINT: Final = re.compile(r".*(Traceback|set aside |quarantin).*")
 _MNT_FORCE: Final = 1
 #: Longer than any pause. But a new leader removes nothing until the session of a killed mount has expired.
@@ -169,6 +170,12 @@ class World:
 
     def server_pid(self, node: str, group: int) -> int:
         return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
+
+    def may_cache(self, mount: str) -> bool:
+        """False while the mount's present process has lost that right for a volume, so that no change waits for it."""
+        log = (self.home / f"{mount}.log").read_text(errors="replace")
+        last = {(process, root): event for event, process, root in _RIGHT_TO_CACHE.findall(log)}
+        return not any(event == "lost" and Path(f"/proc/{process}").exists() for (process, _), event in last.items())
 
     def complaints(self) -> list[str]:
         """The lines of all logs that tell of a bug, or of data that did not reach its file."""

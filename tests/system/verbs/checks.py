@@ -40,7 +40,7 @@ def compare_snapshot(step: Step) -> None:
 def compare_warm_mounts(step: Step) -> None:
     step.tell("with their open files and submounts; the logs")
     for file in step.model.open_files:
-        compare_open_file(file)
+        compare_open_file(step.world, file)
     for mount in MOUNTS:
         _compare_everything(step, step.world.home / mount)
         step.world.submounts[mount].check()

@@ -15,7 +15,8 @@ from tests.system.model import AREAS, OpenFile, Place, area_of
 from tests.system.plan import Kind, verb
 from tests.system.step import NAMES, ROOT, SIZES, USER, Skip, Step
 from tests.system.tree import SET_TIMES_END_NS, difference
-from tests.system.world import HELD, MOUNTS
+from tests.system.world import HELD, MOUNTS, World
+from tests.waiting import wait_for
 
 _MODES: Final = (0o777, 0o777, 0o755, 0o666, 0o644, 0o600, 0o070)
 _XATTRS: Final = ("user.one", "user.two", "trusted.three")
@@ -266,7 +267,7 @@ def keep_open(step: Step) -> None:
 
 @verb(Kind.FILES, weight=10)
 def read_open_file(step: Step) -> None:
-    compare_open_file(_open_file(step))
+    compare_open_file(step.world, _open_file(step))
 
 
 @verb(Kind.FILES, weight=15)
@@ -283,13 +284,24 @@ def write_while_read_elsewhere(step: Step) -> None:
     place, [other] = step.file(), set(MOUNTS) - {step.mount}
     with opened(step.world.home / other / place, os.O_RDONLY) as real, opened(step.model.top / place, os.O_RDONLY) as modelled:
         reader = OpenFile(place, other, real, modelled)
-        compare_open_file(reader)
+        compare_open_file(step.world, reader)
         step.call(write, place, step.data(), _offset(step, place), step.pick([0, os.O_APPEND, os.O_TRUNC]), user=ROOT)
-        compare_open_file(reader)
+        compare_open_file(step.world, reader)
 
 
-def compare_open_file(file: OpenFile) -> None:
+def compare_open_file(world: World, file: OpenFile) -> None:
+    """The guarantees have one exception: on a mount that has lost the right to cache, a descriptor shows a change late."""
+    wrong = _difference_of(file)
+    if wrong and not world.may_cache(file.mount):
+        wait_for(lambda: not _difference_of(file), f"the end of this: {wrong}")
+    else:
+        assert not wrong, wrong
+
+
+def _difference_of(file: OpenFile) -> str:
     size = os.fstat(file.modelled).st_size
     found, wanted = (os.pread(fd, size + 1, 0) for fd in (file.real, file.modelled))
-    assert found == wanted, f"the descriptor of {file.place} on {file.mount} {difference(found, wanted)}"
-    assert os.fstat(file.real).st_size == size, f"the descriptor of {file.place} on {file.mount} has another size than {size}"
+    what = f"the descriptor of {file.place} on {file.mount}"
+    if found != wanted:
+        return f"{what} {difference(found, wanted)}"
+    return "" if os.fstat(file.real).st_size == size else f"{what} has another size than {size}"
