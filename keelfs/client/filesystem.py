@@ -138,8 +138,8 @@ class FileSystem:
             fields = {"process": os.getpid(), "root": cache.root}
             if self._is_uncached:
                 _log.warning(
-                    "this mount has lost the right to cache, because it has delayed other mounts. For a minute or more, it is "
-                    "slow, and its open files show their changes a moment late. Check whether its machine is overloaded",
+                    "this mount has lost the right to cache, because it has delayed other mounts. For a minute or more it is "
+                    "slow, and open files show changes from elsewhere a moment late. Check whether this machine is overloaded",
                     **fields,
                 )
             else:

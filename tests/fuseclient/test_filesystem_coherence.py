@@ -17,6 +17,7 @@ from keelfs.client.cache.staleness import MARKS_MAX
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
+from tests.logs import capture_logs
 
 
 async def sent(meta: LocalMeta, awaitable) -> asyncio.Task:
@@ -246,7 +247,9 @@ async def test_a_mount_without_the_right_to_cache_always_asks(fs: FileSystem, me
     kernel = Kernel()
     fs.attach_kernel(kernel)
     meta.attachment = replace(meta.attachment, uncached=True)
-    meta.reset("reconnected")
+    with capture_logs() as logs:
+        meta.reset("reconnected")
+    assert "has lost the right to cache" in str(logs)
     ino = await make(fs, ROOT, b"a")
     assert await lookup(fs, ROOT, b"b") is None
     chmod(meta, ino, 0o600, told=False)
