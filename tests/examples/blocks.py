@@ -52,11 +52,6 @@ class Block:
     is_program: bool = False
 
     @property
-    def hides_output(self) -> bool:
-        """Whether only its notes say what it prints."""
-        return any(step.prints for step in self.steps) and not any(step.shown for step in self.steps)
-
-    @property
     def text(self) -> str:
         """What stands at `span`."""
         head = "" if self.is_program else PROMPT

@@ -32,7 +32,7 @@ def follow(blocks: Sequence[Block], run: Callable[[str], str], own: Mapping[str,
         results = [(step, next(printed)) for step in block.steps]
         for step, lines in results:
             assert re.search(step.prints, "\n".join(lines)), f"{step.prints} is missing at {_difference(block, step, lines)}"
-        if all(matches(step, lines) for step, lines in results) or (block.hides_output and REFRESH not in os.environ):
+        if all(matches(step, lines) for step, lines in results):
             continue
         new = replace(block, steps=tuple(replace(step, shown=refreshed(step, lines)) for step, lines in results))
         if REFRESH in os.environ:
