@@ -7,6 +7,7 @@ from typing import Final
 
 import pytest
 
+from keelfs.csi.api import Json
 from keelfs.csi.names import MOUNT_LABEL
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import Release
@@ -48,8 +49,10 @@ def test_a_node_with_a_hundred_pods_hardly_asks_the_api_server(release: Release,
     audit, others = Audit(release), len(release.cluster.namespace().list("pod", fields=f"spec.nodeName={_NODE}"))
     assert others + PODS + CLAIMS <= int(namespace.get("node", _NODE)["status"]["capacity"]["pods"])
 
+    # On a busy machine, containerd can run out of time while it starts a container.
+    spec: Json = {"automountServiceAccountToken": False, "hostNetwork": True, "restartPolicy": "OnFailure"}
     for number in range(PODS):
-        namespace.pod(f"p{number}", f"data{number % CLAIMS}", node=_NODE, automountServiceAccountToken=False, hostNetwork=True)
+        namespace.pod(f"p{number}", f"data{number % CLAIMS}", node=_NODE, **spec)
     wait_for(lambda: all(map(is_ready, namespace.list("pod"))), "all pods", 3600, every_s=3)
     assert audit.since_last(f"{PODS} pods start with {CLAIMS} claims")["create pods"] == CLAIMS
 
