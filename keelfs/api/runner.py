@@ -320,6 +320,7 @@ def _in_child() -> None:
     global _runner, _starting
     parents, _runner, _starting = _runner, None, threading.Lock()
     if parents is not None:
+        gc.freeze()  # a finalizer of the parent's garbage, such as gRPC's, may wait forever for a thread that the child lacks
         parents.abandon()
 
 

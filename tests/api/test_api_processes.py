@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures.thread
 import contextlib
 import errno
+import gc
 import importlib
 import io
 import multiprocessing
@@ -15,6 +16,7 @@ import signal
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -106,6 +108,25 @@ def test_workers_of_a_data_loader(cluster: Cluster, volume: keelfs.Volume, here:
         assert samples.read(5) == DATA[10:15]
     assert [(here / name).read_bytes() for name in ("log", "result0", "result3")] == [b"not stored yet", DATA, DATA]
     assert volume.run(session_of) == session
+
+
+def test_a_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Volume) -> None:
+    """A forgotten gRPC channel waited for its thread there, and so blocked every call of the worker."""
+    volume.listdir()
+    garbage = threading.Event()
+    vars(garbage)["cycle"] = garbage
+    alive = weakref.ref(garbage)
+
+    def work() -> None:
+        nonlocal garbage
+        del garbage
+        gc.collect()
+        assert alive() is not None
+
+    worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+    worker.start()
+    worker.join(DEADLINE_S)
+    assert worker.exitcode == 0
 
 
 @pytest.mark.parametrize("how", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
