@@ -2225,13 +2225,11 @@ class SetXattr(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     FLAGS_FIELD_NUMBER: _builtins.int
     CRED_FIELD_NUMBER: _builtins.int
-    CLEAR_SETGID_FIELD_NUMBER: _builtins.int
     CHECKED_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     name: _builtins.bytes
     value: _builtins.bytes
     flags: _builtins.int
-    clear_setgid: _builtins.bool
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     @_builtins.property
@@ -2244,12 +2242,11 @@ class SetXattr(_message.Message):
         value: _builtins.bytes = ...,
         flags: _builtins.int = ...,
         cred: Global___Cred | None = ...,
-        clear_setgid: _builtins.bool = ...,
         checked: Global___OwnerCheck | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "clear_setgid", b"clear_setgid", "cred", b"cred", "flags", b"flags", "ino", b"ino", "name", b"name", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checked", b"checked", "cred", b"cred", "flags", b"flags", "ino", b"ino", "name", b"name", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2257,8 +2254,6 @@ Global___SetXattr: _TypeAlias = SetXattr  # noqa: Y015
 
 @_typing.final
 class RemoveXattr(_message.Message):
-    """clear_setgid: FUSE_SETXATTR_ACL_KILL_SGID; the caller may not keep the setgid bit when an access ACL is set."""
-
     DESCRIPTOR: _descriptor.Descriptor
 
     INO_FIELD_NUMBER: _builtins.int

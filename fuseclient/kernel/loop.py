@@ -25,7 +25,6 @@ import asyncio
 import contextlib
 import errno
 import functools
-import inspect
 import io
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -38,7 +37,7 @@ from keelfs.base import eager
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
 from keelfs.client.statistics.meter import Lane, RequestMeter
@@ -292,7 +291,7 @@ class KernelDriver:
             else:
                 if opcode == Opcode.WRITE:  # through a handle of an earlier worker. The next request overwrites the buffer
                     request = request._replace(data=memoryview(bytes(request.data)))
-                value = _call_after(renewal, functools.partial(route.call, self._port, ino, request, caller))
+                value = _awaited(functools.partial(route.call, self._port, ino, request, caller), after=renewal)
             if value.__class__ is CoroutineType:
                 value = eager.start(value)  # most coroutines finish without waiting, and then need no task
             if value is not None and hasattr(value, "__await__"):
@@ -365,7 +364,8 @@ class KernelDriver:
             self._to_repeat.remove(unique)
             if pending is not None and not future.cancelled() and future.exception() is None:
                 _, route, ino, request, caller, port, *_ = pending
-                self._answer_later(unique, route, ino, request, caller, _read_again(port, ino, request), port.doubtful())
+                again = functools.partial(port.operations.io.read, ino, request.fh, request.offset, request.size)
+                self._answer_later(unique, route, ino, request, caller, _awaited(again), port.doubtful())
                 return
         if pending is not None:
             self._complete(unique, pending)
@@ -423,7 +423,7 @@ class KernelDriver:
         if outdated and may_repeat and unique not in self._asked_again:
             self._asked_again.add(unique)
             again = functools.partial(route.call, self._port, ino, request, caller)
-            self._answer_later(unique, route, ino, request, caller, _call_after(None, again))
+            self._answer_later(unique, route, ino, request, caller, _awaited(again))
             return True
         for one in outdated:
             self._notifier.void_answers(one)
@@ -656,16 +656,11 @@ def _send_data(fd: int, pieces: Sequence[Buffer]) -> None:
             raise
 
 
-async def _read_again(port: Port, ino: int, request: codec.Read) -> Any:
-    found = port.operations.io.read(ino, request.fh, request.offset, request.size)
-    return await found if inspect.isawaitable(found) else found
-
-
-async def _call_after(renewal: Awaitable[None] | None, call: Callable[[], Any]) -> Any:
-    if renewal is not None:
-        await renewal
-    found = call()
-    return await found if inspect.isawaitable(found) else found
+async def _awaited(call: Callable[[], Any], *, after: Awaitable[None] | None = None) -> Any:
+    """Make a call in a task, so that its failure becomes the answer to the request."""
+    if after is not None:
+        await after
+    return await result_of(call())
 
 
 async def _after(dropped: asyncio.Future[None], value: Any) -> Any:

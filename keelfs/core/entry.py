@@ -248,7 +248,6 @@ class SetXattr:
     value: bytes
     flags: int
     cred: Cred
-    clear_setgid: bool = False  # an access ACL, set by a caller who may not keep the setgid bit
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 

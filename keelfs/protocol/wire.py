@@ -322,7 +322,7 @@ def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
 
 
 def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:
-    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), m.clear_setgid, _checked(m))
+    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), _checked(m))
 
 
 def _removexattr(m: meta_pb2.RemoveXattr) -> ops.Op:

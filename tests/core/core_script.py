@@ -296,7 +296,9 @@ class Script:
     def do_setfacl(self, path: str, text: str, which: str = "access", how: str = "") -> str:
         """`setfacl /f u::rw-,u:1000:r--,g::r--,m::r--,o::---`; `-` is an empty list, `0x...` is its bytes."""
         value = bytes.fromhex(text[2:]) if text.startswith("0x") else acl_text.to_bytes(text)
-        return self.answer(e.SetXattr(self.ino(path), ACLS[which], value, 0, self.cred, how == "kill"))
+        return self.answer(
+            e.SetXattr(self.ino(path), ACLS[which], value, 0, self.cred, e.OwnerCheck(clears_setgid=how == "kill"))
+        )
 
     def do_rmfacl(self, path: str, which: str = "access") -> str:
         return self.answer(e.RemoveXattr(self.ino(path), ACLS[which], self.cred))

@@ -63,7 +63,7 @@ async def test_switched_off_since_the_mount_is_no_list(meta: LocalMeta) -> None:
 async def test_setgid_goes_where_the_kernel_says_so(meta: LocalMeta, kill: bool) -> None:
     fs, ino = mount(meta, acl=True), meta.path(b"f").ino
     await fs.attributes.setxattr(ino, ACCESS, LIST, 0, USER, kill)
-    assert meta.asked("setxattr")[-1].clear_setgid == kill
+    assert meta.asked("setxattr")[-1].checked.clears_setgid == kill
 
 
 async def test_the_server_decides_about_a_list_that_the_kernel_did_not_see(

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 from stream_peer import Harness, Peer, channel, ino_of, serving
 
+from keelfs.client.operations import FATTR_UID
 from keelfs.core import entry as ops
 from keelfs.core import footprint, reads
 from keelfs.core.tree import directory
@@ -347,6 +348,17 @@ async def test_a_late_change_that_would_overwrite_another_is_refused(short_lease
     back, late = await late_changes(held, {"setattr": chmod} if what == "chmod" else {"unlink": unlink})
     assert [one.errno for one in await back.ask(late)] == [errno.EIO, errno.ECANCELED]
     assert (await held.theirs.lookup(b"after", held.leased)).errno == errno.ENOENT
+
+
+@pytest.mark.parametrize(("new_owner", "code", "mode"), [(0, 0, 0o600), (7, errno.EPERM, 0o644)])
+async def test_a_late_chmod_needs_the_owner_that_the_mount_has_checked(
+    short_lease: None, held: Scene, new_owner: int, code: int, mode: int
+) -> None:
+    """Otherwise a former owner could open a file to everybody after it was given away."""
+    back, (chmod, _) = await late_changes(held, {"setattr": pb.SetAttr(ino=held.below, valid=FATTR_UID, uid=new_owner)})
+    chmod.setattr.checked.uid = 0
+    assert [one.errno for one in await back.ask([chmod])] == [code]
+    assert reads.getattr(held.harness.server.store, held.below).mode & 0o777 == mode
 
 
 async def test_nothing_is_applied_after_a_journaled_change_that_fails(held: Scene) -> None:

@@ -29,6 +29,7 @@ CRED = st.builds(ops.Cred, U32, U32, st.just(()), st.just(False)) | st.builds(
 )
 
 #: One strategy per op and the fields of its message, in the order of the dataclass.
+CHECKED = st.builds(ops.OwnerCheck, st.none() | U32, st.none() | U32, st.booleans())
 OPS = {
     "create": (
         ops.Create,
@@ -44,13 +45,10 @@ OPS = {
     "setattr": (
         ops.SetAttr,
         {"ino": U64, "valid": U32, "mode": U32, "uid": U32, "gid": U32, "size": U64}
-        | {"atime_ns": I64, "mtime_ns": I64, "ctime_ns": I64, "cred": CRED},
+        | {"atime_ns": I64, "mtime_ns": I64, "ctime_ns": I64, "cred": CRED, "checked": CHECKED},
     ),
-    "setxattr": (
-        ops.SetXattr,
-        {"ino": U64, "name": NAME, "value": NAME, "flags": U32, "cred": CRED, "clear_setgid": st.booleans()},
-    ),
-    "removexattr": (ops.RemoveXattr, {"ino": U64, "name": NAME, "cred": CRED}),
+    "setxattr": (ops.SetXattr, {"ino": U64, "name": NAME, "value": NAME, "flags": U32, "cred": CRED, "checked": CHECKED}),
+    "removexattr": (ops.RemoveXattr, {"ino": U64, "name": NAME, "cred": CRED, "checked": CHECKED}),
     "lease_ids": (ops.LeaseIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
     "finish_deletes": (ops.FinishDeletes, {"slices": st.lists(U64, max_size=5).map(tuple)}),
     "set_lock": (
@@ -120,6 +118,8 @@ def client_ops(draw):
     if "cred" in sent:
         cred = sent["cred"]
         sent["cred"] = meta_pb2.Cred(uid=cred.uid, gid=cred.gid, groups=cred.groups, enforce=cred.enforce)
+    if check := sent.get("checked"):
+        sent["checked"] = meta_pb2.OwnerCheck(uid=check.uid, gid=check.gid, clears_setgid=check.clears_setgid)
     body = type(getattr(meta_pb2.Request(), kind))(**sent)
     return kind, meta_pb2.Request(id=1, **{kind: body}), cls(**values)
 

@@ -202,8 +202,10 @@ class Attributes:
         """Check a change that needs the owner, and send it. If the service refuses it because another mount has changed the
         owner or the group meanwhile, check again."""
         attr = await result_of(self.getattr(change.ino, None))
+        kernel_clears_setgid = change.checked.clears_setgid
         for _ in range(_OWNER_CHECKS_MAX):
             change.checked.CopyFrom(check_owner(attr, changes, caller))
+            change.checked.clears_setgid |= kernel_clears_setgid
             try:
                 return await send()
             except FsError as error:
@@ -354,8 +356,9 @@ class Attributes:
             raise FsError(errno.EOPNOTSUPP)  # an ACL that is not enforced must not be stored
         if name == _CAPABILITY and self._is_dirty(ino):  # tar and cp set it before they close the file
             await self._store_meanwhile(self._files[ino])
-        change = pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred_of(caller), clear_setgid=kill_sgid)
-        request = pb.Request(setxattr=change)
+        request = pb.Request(setxattr=pb.SetXattr(ino=ino, name=name, value=value, flags=flags, cred=cred_of(caller)))
+        if kill_sgid:
+            request.setxattr.checked.clears_setgid = True
         await self._change_xattr(request, request.setxattr, caller)
 
     async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None:

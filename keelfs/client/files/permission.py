@@ -59,12 +59,20 @@ def _sees_callers() -> bool:
 
 def groups_of(pid: int) -> frozenset[int]:
     """The supplementary groups of a process. Empty if they are not known."""
-    return frozenset(int(word) for word in _status_of(pid).get("Groups", "").split() if word.isdigit())
+    return _groups_in(_status_of(pid))
+
+
+def _groups_in(status: dict[str, str]) -> frozenset[int]:
+    return frozenset(int(word) for word in status.get("Groups", "").split() if word.isdigit())
+
+
+def _capabilities_in(status: dict[str, str]) -> int:
+    return int(status.get("CapEff", "0"), 16)
 
 
 def capabilities_of(pid: int) -> int:
     """The effective capabilities of a process, one bit each. 0 if it is not visible or in another user namespace."""
-    capabilities = int(_status_of(pid).get("CapEff", "0"), 16)
+    capabilities = _capabilities_in(_status_of(pid))
     return capabilities if capabilities and _shares_user_namespace(pid) else 0
 
 
@@ -115,13 +123,13 @@ class _Process:
 
     def in_group(self, gid: int) -> bool:
         """Whether the caller is a member. If the process is not visible, the kernel's check has to suffice."""
-        return gid == self._caller.gid or not self._status or str(gid) in self._status.get("Groups", "").split()
+        return gid == self._caller.gid or not self._status or gid in _groups_in(self._status)
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
         """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
         capabilities, and a process that is not visible has none."""
         pid = self._caller.pid
-        if not (self.is_borrowing() or int(self._status.get("CapEff", "0"), 16) >> capability & 1):
+        if not (self.is_borrowing() or _capabilities_in(self._status) >> capability & 1):
             return False
         return _shares_user_namespace(pid) or (_maps(pid, "uid_map", uid) and (gid is None or _maps(pid, "gid_map", gid)))
 
@@ -156,7 +164,10 @@ def keeps_set_id(caller: Caller) -> bool:
 
 
 def keeps_setgid(attr: Attr, caller: Caller) -> bool:
-    """Whether a file stays setgid when the caller changes its permissions (chmod(2))."""
+    """Whether a file stays setgid when the caller changes its permissions (chmod(2)).
+
+    This is for a driver that does not learn the kernel's verdict. So unlike `check_owner`, it takes a process that is not
+    visible for a stranger to the group."""
     gid = attr.fields.gid
     return caller.gid == gid or gid in groups_of(caller.pid) or is_capable(caller, CAP_FSETID)
 

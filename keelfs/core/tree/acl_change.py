@@ -47,7 +47,7 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
     if op.name == acl.DEFAULT:
         return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
     mode = inode.mode & ~0o777 | acl.mode_bits(wanted)
-    if op.clear_setgid or op.checked.clears_setgid or not may_set_setgid(inode.gid, op.cred):
+    if op.checked.clears_setgid or not may_set_setgid(inode.gid, op.cred):
         mode &= ~S_ISGID
     return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
 
