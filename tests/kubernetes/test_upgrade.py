@@ -105,6 +105,7 @@ def test_an_upgrade_keeps_files_claims_and_snapshots(own_kubernetes: Kubernetes,
         assert ended["status"]["phase"] == "Succeeded", work.logs(name)
     assert work.logs("newcomer") == "old\nnew\n"
 
+    release.keelfs("cluster", "finalize")  # the guide's last step; the synthetic release needs it to release a hold
     protected = work.wait("volumesnapshot", "before", lambda found: found["metadata"].get("finalizers"))
     content = protected["status"]["boundVolumeSnapshotContentName"]
     assert work.get("volumesnapshotcontent", content)
