@@ -269,6 +269,7 @@ def _log_failure(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> No
 
 _runner: Runner | None = None
 _starting = threading.Lock()
+_has_frozen = False  # this is a forked child, whose garbage collector ignores the parent's objects
 
 
 def runner() -> Runner:
@@ -286,6 +287,8 @@ def finish() -> None:
     """At exit: store the data of open files, and end the sessions."""
     if _runner is not None:
         _runner.finish()
+    if _has_frozen:
+        gc.unfreeze()  # the interpreter's last collection flushes the local files that the program has left open
 
 
 def _finish_with_worker(started: Runner) -> None:
@@ -317,10 +320,11 @@ def _finish_after_threads() -> None:
 
 
 def _in_child() -> None:
-    global _runner, _starting
+    global _runner, _starting, _has_frozen
     parents, _runner, _starting = _runner, None, threading.Lock()
     if parents is not None:
         gc.freeze()  # a finalizer of the parent's garbage, such as gRPC's, may wait forever for a thread that the child lacks
+        _has_frozen = True
         parents.abandon()
 
 

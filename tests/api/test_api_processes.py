@@ -129,6 +129,22 @@ def test_a_worker_does_not_finalize_the_garbage_of_its_parent(volume: keelfs.Vol
     assert worker.exitcode == 0
 
 
+def test_a_forked_child_flushes_the_local_files_that_it_leaves_open(tmp_path: Path) -> None:
+    """Only the last collection frees the globals of a program that defines a function, and it skips frozen objects."""
+    program = """if True:
+        import os, sys
+        from keelfs.api.runner import runner
+        def refers_to_the_globals(): pass
+        runner()
+        if os.fork():
+            os.wait()
+        else:
+            (log := open(sys.argv[1], "w")).write("in the buffer")
+    """
+    subprocess.run([sys.executable, "-c", program, tmp_path / "log"], timeout=DEADLINE_S, check=True)
+    assert (tmp_path / "log").read_text() == "in the buffer"
+
+
 @pytest.mark.parametrize("how", ["forked by a daemon thread", "with a thread pool", "connected before it began"])
 def test_a_worker_stores_the_files_that_it_leaves_open(volume: keelfs.Volume, here: Path, how: str) -> None:
     kept: list[object] = []
