@@ -44,7 +44,8 @@ class _Round:
     held: dict[int, int] = field(default_factory=dict)  # the ends that held repetitions have found, by their offsets
     #: Callers that have repeated a whole page, and may go on to the next; and whether each was asleep at the last look.
     advancing: dict[int, bool] = field(default_factory=dict)
-    reading: set[int] = field(default_factory=set)  # such callers, while their next READ waits for its data
+    passed: set[int] = field(default_factory=set)  # the offsets of those pages. Each prolongs the round only once
+    reading: set[int] = field(default_factory=set)  # advancing callers, while their next READ waits for its data
     end: int | None = None  # of the one READ that was answered
     caller: int = 0  # of that READ
     is_learnt: bool = False  # the kernel has processed that answer
@@ -103,7 +104,8 @@ class FileEnds:
         current = self._rounds.get(nodeid)
         is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
-            if current is not None and is_repetition and pid:
+            if current is not None and is_repetition and pid and offset not in current.passed:
+                current.passed.add(offset)
                 current.advancing[pid], current.until_s = False, monotonic() + DEFER_S
             return True
         has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size

@@ -57,3 +57,13 @@ async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypa
         await ends._rounds[NODE].looked  # noqa: SLF001
     assert ends.may_answer(NODE, PAGE, PAGE, 1, pid) is True
     await until(lambda: not ends.is_deferred(NODE))
+
+
+async def test_a_reader_that_repeats_one_page_does_not_prolong_a_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For that time, other programs read old pages, and the change of the other mount waited."""
+    monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
+    monkeypatch.setattr(file_ends, "DEFER_S", 0.05)
+    ends, pid = FileEnds(Mock(), Mock()), 42
+    ends.changed(NODE, 100 * PAGE)
+    assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False
+    await until(lambda: ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True and not ends.is_deferred(NODE))
