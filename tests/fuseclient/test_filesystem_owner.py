@@ -130,3 +130,25 @@ async def test_an_owner_needs_one_request_and_no_look_at_the_process(
     await change(fs, meta, FATTR_MTIME)
     await change(fs, meta, FATTR_MODE, 0o2700)
     assert len(meta.sent) == before + 2
+
+
+@pytest.mark.parametrize(("gid", "mode"), [(OTHER, 0o755), (ME, 0o2755)])
+async def test_a_caller_in_a_pod_makes_no_setgid_program_for_another_group(
+    fs: FileSystem, meta: LocalMeta, status: dict[str, str], gid: int, mode: int
+) -> None:
+    """The mount cannot see its groups, and the kernel may have checked a group that the file no longer has."""
+    status.clear()
+    give(meta, ME, gid, 0o700)
+    await change(fs, meta, FATTR_MODE, 0o2755)
+    assert meta.path(b"f").mode & 0o7777 == mode
+
+
+async def test_a_caller_in_a_pod_can_set_the_setgid_bit_of_a_directory(
+    fs: FileSystem, meta: LocalMeta, status: dict[str, str]
+) -> None:
+    """Pods share directories through a supplementary group, their fsGroup."""
+    status.clear()
+    made = await answer(fs.names.mkdir(ROOT, b"d", 0o700, 0, CALLER))
+    changes = AttrChanges(FATTR_MODE | FATTR_GID, 0o2770, ME, MY_GROUP, 0, 0, 0, 0)
+    await fs.attributes.setattr(made.ino, changes, None, CALLER)
+    assert meta.path(b"d").mode & 0o7777 == 0o2770

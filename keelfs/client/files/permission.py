@@ -121,9 +121,10 @@ class _Process:
         """Whether the request has another uid than the process. overlayfs, for example, lends credentials."""
         return self._status.get("Uid", "").split()[3:] not in ([], [str(self._caller.uid)])
 
-    def in_group(self, gid: int) -> bool:
-        """Whether the caller is a member. If the process is not visible, the kernel's check has to suffice."""
-        return gid == self._caller.gid or not self._status or gid in _groups_in(self._status)
+    def in_group(self, gid: int, *, if_invisible: bool) -> bool:
+        """Whether the caller is a member. `if_invisible` is the answer for a supplementary group of a process that /proc does
+        not show. The kernel has then made the only check, and perhaps with a group that the file no longer has."""
+        return gid == self._caller.gid or (gid in _groups_in(self._status) if self._status else if_invisible)
 
     def is_capable_over(self, capability: int, uid: int, gid: int | None = None) -> bool:
         """Whether the caller has the capability in a user namespace that maps these IDs. Borrowed credentials have all
@@ -144,7 +145,7 @@ def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.O
     gid = changes.gid if changes is not None and valid & FATTR_GID else known.gid
     is_owner, is_chown = caller.uid == known.uid, bool(valid & (FATTR_UID | FATTR_GID))
     if is_chown:
-        is_allowed = is_owner and uid == known.uid and (gid == known.gid or process.in_group(gid))
+        is_allowed = is_owner and uid == known.uid and (gid == known.gid or process.in_group(gid, if_invisible=True))
         is_allowed = is_allowed or process.is_capable_over(CAP_CHOWN, known.uid, known.gid)
     else:
         is_allowed = is_owner or process.is_capable_over(CAP_FOWNER, known.uid)
@@ -152,7 +153,7 @@ def check_owner(attr: Attr, changes: AttrChanges | None, caller: Caller) -> pb.O
         raise FsError(errno.EPERM, f"inode {attr.ino} belongs to {known.uid}:{known.gid}, so uid {caller.uid} may not do this")
     if not mode & stat.S_ISGID or not (is_chown or valid & FATTR_MODE):
         return pb.OwnerCheck(uid=known.uid, gid=known.gid if is_chown else None)
-    keeps = process.in_group(gid if valid & FATTR_MODE else known.gid)
+    keeps = process.in_group(gid if valid & FATTR_MODE else known.gid, if_invisible=stat.S_ISDIR(known.mode))
     keeps = keeps or process.is_capable_over(CAP_FSETID, known.uid, known.gid)
     return pb.OwnerCheck(uid=known.uid, gid=known.gid, clears_setgid=not keeps)
 
@@ -164,10 +165,8 @@ def keeps_set_id(caller: Caller) -> bool:
 
 
 def keeps_setgid(attr: Attr, caller: Caller) -> bool:
-    """Whether a file stays setgid when the caller changes its permissions (chmod(2)).
-
-    This is for a driver that does not learn the kernel's verdict. So unlike `check_owner`, it takes a process that is not
-    visible for a stranger to the group."""
+    """Whether a file stays setgid when the caller changes its permissions (chmod(2)). This is for a driver that does not
+    learn the kernel's verdict."""
     gid = attr.fields.gid
     return caller.gid == gid or gid in groups_of(caller.pid) or is_capable(caller, CAP_FSETID)
 
