@@ -107,11 +107,15 @@ class Dentries:
         names = self._names.get(parent)
         return names is not None and names.pop(name, _MISSING)[1] > self._clock()
 
+    def has_directory(self, places: Iterable[Place]) -> bool:
+        """Whether one of these names is a directory's."""
+        return any((self.get(*place) or _MISSING)[2] & 0xF == _DIRECTORY for place in places)
+
     def before_rename(self, *places: Place) -> None:
         """Give both names the longer lifetime. The kernel moves the lifetime with the file, and another mount may change the
-        new name before the reply."""
+        new name before the reply. The new name of a directory enters the table in any case, so that no late drop hits it."""
         until_s = max((self.get(*place) or _MISSING)[1] for place in places)
-        for parent, name in places if until_s > self._clock() else ():
+        for parent, name in places if until_s > self._clock() or self.has_directory(places) else ():
             ino, _, identity = self.get(parent, name) or _MISSING
             self._names.setdefault(parent, {})[name] = (ino, until_s, identity)
             self._until_s[parent] = max(until_s, self._until_s.get(parent, 0.0))

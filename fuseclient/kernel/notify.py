@@ -179,6 +179,7 @@ class KernelNotifier:
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
+        self.dropping_name: Place | None = None  # the thread of `names` may be writing a drop of this name
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
@@ -277,8 +278,18 @@ class KernelNotifier:
                 await self._clear(self.names.settled(), 0.0, {})
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
-        """The thread may write this much later. If the kernel has the new name by then, that may have mounts of its own."""
-        yield inval_entry(self._nodes.nodeid(parent), name, 0 if dentries.get(parent, name) is None else self._flags)
+        """The messages that drop a name, for the thread to write. If the kernel has got the name anew, it is only expired,
+        because it may have mounts of its own.
+
+        A message waits for the lock of the directory, whose holder may be renaming another directory to this name. So the
+        expiry goes first, and the table decides after that wait."""
+        nodeid = self._nodes.nodeid(parent)
+        if self._flags:
+            yield inval_entry(nodeid, name, self._flags)
+        self.dropping_name = (parent, name)
+        if not self._flags or dentries.get(parent, name) is None:
+            yield inval_entry(nodeid, name, 0)
+        self.dropping_name = None
 
     def expire_entry(self, parent: int, name: bytes) -> None:
         """Expire a name that may not have changed."""

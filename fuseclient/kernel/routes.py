@@ -228,7 +228,10 @@ def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 
 
 def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
-    port.dentries.before_rename((ino, r.name), (port.nodes.ino(r.newdir), r.newname))
+    places = (ino, r.name), (port.nodes.ino(r.newdir), r.newname)
+    port.dentries.before_rename(*places)
+    if port.notifier.dropping_name in places and port.dentries.has_directory(places):
+        raise FsError(errno.ESTALE)  # the drop would follow the rename, and detach the mounts below it. The kernel tries again
     return port.operations.names.rename(ino, r.name, port.nodes.ino(r.newdir), r.newname, r.flags, caller)
 
 

@@ -170,3 +170,20 @@ def test_two_mounts_that_change_each_others_names_do_not_wait_for_each_other(clu
         list(pool.map(replace, (here, there)))
     assert "acknowledges too slowly" not in cluster.log("n1")
     cluster.unmount("second")
+
+
+def test_they_outlast_a_rename_to_the_former_name_of_a_moved_directory(cluster: Cluster, here: Path) -> None:
+    """The drop of the former name waited for the rename's lock, and then hit the directory that had just got the name."""
+    for name in ("first/name", "first/new", "second"):
+        (here / name).mkdir(parents=True)
+    top = cluster.mount("renaming") / here.name
+    with submounts(top / "first/new") as check, contextlib.ExitStack() as stack:
+        first, former = (os.open(top / name, os.O_PATH) for name in ("first", "first/name"))
+        stack.callback(os.close, first)
+        stack.callback(os.close, former)
+        (here / "first/name").rename(here / "second/name")
+        (top / "second/name").stat()
+        for old, new in (("new", "name"), ("name", "new")):
+            os.rename(old, new, src_dir_fd=first, dst_dir_fd=first)
+        check()
+    cluster.unmount("renaming")

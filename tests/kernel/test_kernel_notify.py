@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import stat
 import struct
 from collections.abc import Iterator
+from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.fuseclient.kernel import dentries, notify
+from keelfs.fuseclient.kernel import dentries, notify, routes
 from keelfs.fuseclient.kernel.dentries import Dentries
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
+from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.protos.attr_layout import ATTR
 from keelfs.protos.lease_times import CACHED_S
 from tests.waiting import wait_for
@@ -67,6 +72,23 @@ def test_a_late_drop_spares_a_name_that_the_kernel_has_looked_up_again(listener:
     assert notify.inval_entry(9, b"a", 1) in listener.messages(2)
 
 
+def test_no_directory_is_renamed_to_a_name_that_is_being_dropped(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The drop would wait for the rename, and then detach the mounts below the directory."""
+    monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
+    listener.dentries.add(9, [(b"b", attr(21))], 0.0)
+    port = Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier)
+    request = SimpleNamespace(newdir=9, name=b"b", newname=b"a", flags=0)
+    rename = partial(routes.routes(0)[Opcode.RENAME].call, port, 9, request, None)
+    listener.notifier.invalidate_entry(9, b"a")
+    messages = iter(listener.notifier.names.queued[9, b"a"])
+    assert next(messages) == notify.inval_entry(9, b"a", 0)
+    with pytest.raises(FsError, match="ESTALE"):
+        rename()
+    assert not list(messages)
+    rename()
+    assert listener.dentries.get(9, b"a") is not None, "a later drop must spare the name"
+
+
 def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
     """Otherwise a failed lookup would detach the mounts on it."""
     listener.notifier.expire_entry(9, b"a")
@@ -83,13 +105,14 @@ def test_queued_notifications_are_sent_once(listener: Listener) -> None:
         notifier.invalidate_inode(5000, data=True)
         notifier.invalidate_entry(5000, b"a")
     notifier.start(expires_names=True)
-    assert set(listener.messages(4)) == {
+    assert set(listener.messages(5)) == {
+        notify.inval_entry(1, b"a", 1),
         notify.inval_entry(1, b"a", 0),
         notify.inval_inode(9, data=True),
         notify.inval_inode(10, data=True),
         notify.inval_inode(1, data=True),
     }
-    wait_for(lambda: notifier.sent == 4, "the count")
+    wait_for(lambda: notifier.sent == 5, "the count")
 
 
 def test_attributes_are_forgotten_before_the_call_returns(listener: Listener) -> None:
@@ -116,7 +139,7 @@ def test_a_changed_name_is_dropped_and_a_doubtful_one_expired(listener: Listener
     listener.notifier.start(expires_names=True)
     listener.notifier.invalidate_entry(9, b"a")
     listener.notifier.expire_entry(77, b"a")
-    assert {notify.inval_entry(9, b"a", 0), notify.inval_entry(1, b"a", 1)} < set(listener.messages(4))
+    assert {notify.inval_entry(9, b"a", 0), notify.inval_entry(1, b"a", 1)} < set(listener.messages(5))
 
 
 def test_a_drop_of_pages_follows_each_invalidation_of_a_changed_file(listener: Listener) -> None:
@@ -244,4 +267,4 @@ def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Lis
     listener.notifier.start(expires_names=True)
     with listener.notifier.names.wake, pytest.raises(StopIteration):  # the thread cannot write meanwhile
         listener.notifier.drop_former_name(20, (9, b"a"), locked=9).send(None)
-    assert listener.messages(1) == [notify.inval_entry(9, b"a", 0)]
+    assert listener.messages(2) == [notify.inval_entry(9, b"a", flags) for flags in (1, 0)]
