@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from functools import partial
 
 import pytest
 
@@ -186,6 +187,8 @@ def test_tokens_are_renewed_also_for_a_deleted_claim_which_ends_with_its_last_po
 
     release.install({"webhook": {"tokenTtl": "45s", "replicas": 2}})
     try:
+        webhooks = partial(release.namespace.list, "pod", "app.kubernetes.io/component=webhook")
+        eventually(lambda: len(webhooks()) == 2, "the end of the old pods, whose tokens last longer")
         team.pod("app", "data", script=WRITER)
         team.wait_ready("app")
         first = token()
