@@ -20,6 +20,7 @@ from tests.sim.run import run_seed
 
 ROOT = Path(__file__).resolve().parents[2]
 SOAK_SEEDS = int(os.environ.get("KEELFS_SIM_SEEDS", "20000"))
+SEEDS_EACH = 200  # in one case, so that shards can share them
 WORKERS = 2
 BLOCK = 50
 TRACED = 60  # the first seeds, which test_runs_are_not_idle runs and judges
@@ -46,11 +47,11 @@ def test_no_promise_is_broken(first: int, count: int) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(0)
-def test_no_promise_is_broken_in_any_other_run() -> None:
+@pytest.mark.parametrize("done", range(0, SOAK_SEEDS, SEEDS_EACH))
+def test_no_promise_is_broken_in_any_other_run(done: int) -> None:
     first = random.SystemRandom().randrange(1 << 40)
     print(f"seeds from {first}")
-    run_all(first, SOAK_SEEDS)
+    run_all(first, min(SEEDS_EACH, SOAK_SEEDS - done))
 
 
 def test_a_seed_is_a_run() -> None:
