@@ -214,13 +214,13 @@ def _watch(cluster: Cluster, seat: Seat, seconds: float, looks: int = 10) -> Non
 def _dispensable(cluster: Cluster, rng: random.Random) -> Seat | None:
     """A voter that the cluster can do without, once per run."""
     leader = cluster.leader()
-    if leader is None or cluster.disks_lost:
+    if leader is None or cluster.disk_lost_at is not None:
         return None
     voters = leader.raft_log.membership.voters
     able = [name for name in sorted(voters) if name != leader.name and cluster.seats[name].fresh]
     if len(voters) < 3 or not able:
         return None
-    cluster.disks_lost += 1
+    cluster.disk_lost_at = cluster.world.now
     return cluster.seats[rng.choice(able)]
 
 
@@ -263,9 +263,15 @@ def _change_members(cluster: Cluster, rng: random.Random, seconds: float) -> Non
     elif outside and rng.random() < 0.7:
         member = cluster.seats[rng.choice(outside)].member
         cluster.admin.change(lambda m: members.add(m, member))
-    elif len(now.voters) > 2:
+    elif len(now.voters) > 2 and not _hides_a_lost_disk(cluster, leader.node.timing.election_max_s):
         name = rng.choice(sorted(now.voters))
         cluster.admin.change(lambda m: members.remove(m, name), then=lambda answer: _gone(cluster, name, answer))
+
+
+def _hides_a_lost_disk(cluster: Cluster, notice_s: float) -> bool:
+    """Whether the leader may not know yet that a disk is lost. It would then remove another of three voters, and leave a
+    cluster that has lost half of its disks. Later it has to refuse that."""
+    return cluster.disk_lost_at is not None and cluster.world.now <= cluster.disk_lost_at + notice_s
 
 
 def _gone(cluster: Cluster, name: str, answer: Answer) -> None:

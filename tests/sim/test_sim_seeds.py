@@ -87,3 +87,8 @@ def test_runs_are_not_idle() -> None:
         "cannot start",
     ):
         assert sum(what in line for line in lines) >= 3, f"{what!r} hardly ever happens"
+
+
+def test_no_run_removes_a_voter_before_the_leader_can_know_of_a_lost_disk() -> None:
+    """This one did, and the two voters that it left could never elect a leader."""
+    assert not run_seed(81199562079).failure
