@@ -4,7 +4,8 @@ A connection is FIFO and delivers each message at most once, as TCP does. It is 
 and each takes the other for a member (the handshake of the real transport); it breaks by chance, with one of its processes, or
 when nothing has come through for `KEEPALIVE_S`, and then what was under way is lost. A partition loses messages in one
 direction or both and says so to nobody. Beside that, a message may be doubled and arrive again at any time later, even over the
-next connection: no answer may be believed just because it comes.
+next connection: no answer may be believed just because it comes. But a message of a lost disk never counts as its successor's,
+because the handshake ties a connection to one incarnation.
 """
 
 from __future__ import annotations
@@ -142,7 +143,8 @@ class Network:
         receiver.on_message(sender.name, message)
 
     def _arrive_again(self, sender: Process, receiver: Process, message: Message) -> None:
-        if receiver.alive and (sender.name, receiver.name) not in self.cut:
+        is_replaced = sender.incarnation != sender.seat.incarnation
+        if receiver.alive and not is_replaced and (sender.name, receiver.name) not in self.cut:
             self.world.trace(f"net: a {type(message).__name__} from {sender.name} arrives at {receiver.name} once more")
             receiver.on_message(sender.name, message)
 

@@ -89,6 +89,12 @@ def test_runs_are_not_idle() -> None:
         assert sum(what in line for line in lines) >= 3, f"{what!r} hardly ever happens"
 
 
-def test_no_run_removes_a_voter_before_the_leader_can_know_of_a_lost_disk() -> None:
-    """This one did, and the two voters that it left could never elect a leader."""
-    assert not run_seed(81199562079).failure
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(81199562079, id="a voter was removed before the leader could know of a lost disk"),
+        pytest.param(883088875773, id="an acknowledgement of a lost disk was doubled to its successor"),
+    ],
+)
+def test_the_faults_stay_within_what_the_cluster_promises_to_survive(seed: int) -> None:
+    assert not run_seed(seed).failure
