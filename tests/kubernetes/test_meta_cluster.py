@@ -19,6 +19,8 @@ from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import STORE, Release
 
 PODS = [f"keelfs-meta-{number}" for number in range(3)]
+#: After an error the pod stays, and with it the mount pod, whose log the report needs.
+_LINGER = "touch /tmp/failed; until test -e /tmp/stop; do sleep 1; done; exit 1"
 #: Syncs a new file ten times a second until /tmp/stop appears, reads them all, and prints their number and the longest pause.
 _WRITER = """
 import os, time
@@ -40,10 +42,11 @@ print(f"{count} files, longest pause {longest:.1f} s")
 def writing(namespace: Namespace, what: str) -> Iterator[None]:
     """Meanwhile a pod writes to a claim, and must get no error."""
     namespace.claim("data")
-    namespace.pod("writer", "data", script=f"python3 - <<'END'{_WRITER}END")
+    namespace.pod("writer", "data", script=f"python3 - <<'END' || {{ {_LINGER}; }}{_WRITER}END")
     namespace.wait_ready("writer")
     eventually(lambda: namespace.sh("writer", "ls /data"), "the first file")
     yield
+    assert "failed" not in namespace.sh("writer", "ls /tmp"), namespace.logs("writer")
     namespace.exec("writer", "touch", "/tmp/stop", check=False)
     ended = namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] != "Running")
     assert ended["status"]["phase"] == "Succeeded", namespace.logs("writer")
