@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 from collections.abc import Iterator
@@ -18,6 +19,8 @@ from keelfs.objects.stores import open_store
 from tests.access.strict_s3 import StrictBucket, strict_s3
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
+from tests.integration.test_full_disk import write_and_sync
+from tests.integration.test_moves import repeating
 from tests.waiting import wait_for
 
 NO_KEYS = {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": "", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
@@ -161,3 +164,25 @@ def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: 
         s3.presigned.clear()
         assert is_complete(reader / "a")
         assert not s3.presigned
+
+
+@pytest.mark.soak
+def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(
+    home: Path, s3: StrictBucket
+) -> None:
+    with Cluster(home, 3, store=place(s3), groups=2) as cluster:
+        cluster.start("--data-access", "presigned", "--group", 1)
+        cluster.env |= NO_KEYS
+        url, token, numbers = f"{cluster.url}/claim", home / "token", itertools.count()
+        (cluster.mount("whole") / "claim").mkdir()
+        cluster.keelfs("quota", "set", url, "--bytes", "1G")
+        cluster.unmount("whole")
+        cluster.keelfs("token", "create", url, "--out", token)
+        mount = cluster.mount("mnt", "--takeover", "--token-file", token, url=url)
+        with repeating(lambda: write_and_sync(mount / str(next(numbers)), bytes(15_000))) as took_s:
+            wait_for(lambda: took_s, "the first file")
+            cluster.keelfs("volume", "move", cluster.url, "--group", 2)
+            for _ in cluster.nodes:
+                cluster.keelfs("cluster", "transfer", cluster.address, "--group", 2)
+                before = len(took_s)
+                wait_for(lambda before=before: len(took_s) > before + 20, "more files")
