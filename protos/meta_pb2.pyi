@@ -1200,6 +1200,7 @@ class ReserveRoom(_message.Message):
     """Room below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
     file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
     EAGAIN: others were asked to return what they do not use; ask again.
+    renews: it replaces a reservation that was lost with a stream. A new leader answers these first, during its grace period.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1207,19 +1208,22 @@ class ReserveRoom(_message.Message):
     INO_FIELD_NUMBER: _builtins.int
     LEAST_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
+    RENEWS_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     least: _builtins.int
     wanted: _builtins.int
+    renews: _builtins.bool
     def __init__(
         self,
         *,
         ino: _builtins.int = ...,
         least: _builtins.int = ...,
         wanted: _builtins.int = ...,
+        renews: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "least", b"least", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "least", b"least", "renews", b"renews", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

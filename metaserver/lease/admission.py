@@ -110,6 +110,8 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
             return False
+        if kind == "reserve_room" and message.renews:  # or new reservations would take the quota of data that is accepted
+            return False
         # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
         # are awaited only once, or busy leaseholders would hold the request back forever.
         wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)

@@ -12,7 +12,8 @@ Rules
    so no byte is counted twice or free in between.
  - No request is refused while other sessions may hold unused room. They are asked to return it, and the requester tries again.
    A pool counts as in use if its session has just confirmed that or cannot be reached.
- - A session that reconnects on another stream starts without reservations and requests them again.
+ - A session that reconnects on another stream starts without reservations and requests them again. Those renewals do not
+   wait for a new leader's grace period, so they precede all new reservations.
 """
 
 from __future__ import annotations

@@ -159,6 +159,20 @@ async def test_after_a_reconnect_room_is_asked_for_what_is_dirty() -> None:
     await mounted.close(file)
 
 
+async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
+    """The next write forgot it, so the mount accepted more than the limit, and `close` failed."""
+    mounted = Mounted(8 * UNIT)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, 5 * UNIT)
+    mounted.meta.failures["reserve_room"] = errno.EAGAIN
+    mounted.meta.reset("lost")
+    mounted.meta.reset("reconnected")
+    await mounted.fs.cache.settled()
+    del mounted.meta.failures["reserve_room"]
+    assert await mounted.write(file, 5 * UNIT, 5 * UNIT) == 3 * UNIT
+    await mounted.close(file)
+
+
 async def test_limits_may_come_and_go() -> None:
     mounted = Mounted(UNIT)
     mounted.limit(0)

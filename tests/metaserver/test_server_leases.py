@@ -500,6 +500,23 @@ async def test_a_new_leader_waits_for_the_reports_of_the_others(tmp_path: Path) 
         assert ino_of(await answer) == one.leased
 
 
+async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_path: Path) -> None:
+    """The first mount to come back took the quota for which another one had accepted data, and that one's `fsync` failed."""
+    async with scene(tmp_path) as one:
+        mine, theirs = one.mine.attached, one.theirs.attached
+        await one.harness.server.leader_state.writes.call(ops.SetVolume(mine.volume_id, '{"capacity_bytes": 1048576}'))
+    async with serving(tmp_path, volume=False) as harness:
+        everything = {"ino": one.below, "least": 1 << 20, "wanted": 1 << 20}
+        first, second = harness.stranger(Mount), harness.stranger(Mount)
+        for back, attached in ((first, theirs), (second, mine)):
+            back.frozen = True
+            await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
+        new = asyncio.create_task(first.read(reserve_room=pb.ReserveRoom(**everything)))
+        assert (await second.read(reserve_room=pb.ReserveRoom(**everything, renews=True))).count > 1 << 19
+        await second.send(pb.ClientFrame(returned=[EVERYTHING]))
+        assert not (await new).count
+
+
 async def test_mounts_that_report_to_a_new_leader_do_not_wait_for_each_other(tmp_path: Path) -> None:
     """Each reports when its journal is applied. So journals must not wait for the grace period."""
     async with scene(tmp_path) as one:

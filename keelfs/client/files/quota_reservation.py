@@ -176,6 +176,9 @@ class QuotaReservation:
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         cover = self._covers.get(file.ino)
+        if cover is not None and cover.pool.number < 0 < pool.number:  # not renewed yet; its dirty data still needs quota
+            cover.pool = pool
+            return pool, False
         if cover is None or cover.pool is not pool:
             self.clean(file.ino)
             if pool.number:
@@ -278,7 +281,8 @@ class QuotaReservation:
                 self.run_in_background(self._renew(ino, cover, lost), f"reserving quota for the written data of inode {ino}")
 
     async def _renew(self, ino: int, cover: Cover, size: int) -> None:
-        response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=ino, least=size, wanted=size)))
+        renewal = pb.ReserveRoom(ino=ino, least=size, wanted=size, renews=True)
+        response = await self._meta.read(pb.Request(reserve_room=renewal))
         pool = self._pools.setdefault(response.first, Pool(response.first))
         pool.grants += 1
         if self._covers.get(ino) is cover and cover.pool.number < 0:
