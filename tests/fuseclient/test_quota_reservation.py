@@ -173,6 +173,18 @@ async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
     await mounted.close(file)
 
 
+async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> None:
+    """It named a pool with a negative number, which no request can hold. So `close` failed with EIO at a failover."""
+    mounted = Mounted(64 << 20)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, 100)
+    mounted.meta.reset("lost")
+    pool, quota_bytes = mounted.reservation.leaves(file[0], 100)
+    assert pb.CommitSlices(pool=pool, room=quota_bytes) == pb.CommitSlices()
+    mounted.meta.reset("reconnected")
+    await mounted.close(file)
+
+
 async def test_limits_may_come_and_go() -> None:
     mounted = Mounted(UNIT)
     mounted.limit(0)

@@ -59,6 +59,7 @@ class Pool:
     idle: int = 0  # bytes not assigned to a file
     step: int = STEP_MIN  # extra bytes to request next time
     used: bool = True  # since the last `_tick`
+    is_lost: bool = False  # it stands in for a pool that ended with its stream, until the renewal is answered
 
 
 @dataclass(slots=True, eq=False)
@@ -176,7 +177,7 @@ class QuotaReservation:
         if attr is not None:
             self._places.put(self._place(attr), (pool, self._now() + PLACE_S))
         cover = self._covers.get(file.ino)
-        if cover is not None and cover.pool.number < 0 < pool.number:  # not renewed yet; its dirty data still needs quota
+        if cover is not None and cover.pool.is_lost and pool.number:  # its dirty data still needs quota
             cover.pool = pool
             return pool, False
         if cover is None or cover.pool is not pool:
@@ -276,7 +277,7 @@ class QuotaReservation:
         if reason == EXPIRED:
             self._covers.clear()
         for ino, cover in self._covers.items():
-            lost, cover.pool, cover.held = cover.held, Pool(-1), 0
+            lost, cover.pool, cover.held = cover.held, Pool(0, is_lost=True), 0
             if lost:
                 self.run_in_background(self._renew(ino, cover, lost), f"reserving quota for the written data of inode {ino}")
 
@@ -285,7 +286,7 @@ class QuotaReservation:
         response = await self._meta.read(pb.Request(reserve_room=renewal))
         pool = self._pools.setdefault(response.first, Pool(response.first))
         pool.grants += 1
-        if self._covers.get(ino) is cover and cover.pool.number < 0:
+        if self._covers.get(ino) is cover and cover.pool.is_lost:
             cover.pool, cover.held = pool, response.count
         else:
             pool.idle += response.count
