@@ -61,12 +61,14 @@ class RaftGroups(NamedTuple):
 
 
 @contextmanager
-def raft_groups(home: Path, count: int, metrics: Address | None = None) -> Iterator[RaftGroups]:
+def raft_groups(
+    home: Path, count: int, metrics: Address | None = None, *, options: tuple[str, ...] = ()
+) -> Iterator[RaftGroups]:
     """Raises ClientError."""
     plan = local_plan.make_cluster(home, 1, count)
     local_plan.prepare(plan)
     (home / "objects").mkdir()
-    with Supervisor(plan, None, partial(print, file=sys.stderr), metrics=metrics) as supervisor:
+    with Supervisor(plan, None, partial(print, file=sys.stderr), metrics=metrics, server_options=options) as supervisor:
         supervisor.start_servers()
         with supervisor.admin() as client:
             groups.add_up_to(client, count)

@@ -59,13 +59,13 @@ class Supervisor:
         *,
         restart: bool = False,
         metrics: Address | None = None,
-        dashboard: bool = False,
+        server_options: Iterable[str] = (),
         raft_groups: int = 1,
     ) -> None:
         """`metrics`: where the first node serves them. The others use the next ports. `raft_groups`: at least so many."""
         self._raft_groups = raft_groups
         self._metrics = metrics
-        self._server_options = ["--dashboard"] if dashboard else []
+        self._server_options = list(server_options)
         self.plan = plan
         self.mountpoint = mountpoint
         self._tell = tell

@@ -55,8 +55,9 @@ def up(
         first = parse_address(metrics) if metrics else None
         with local_plan.locked(directory):
             plan = local_plan.plan(directory, nodes, groups)
+            options = ["--dashboard"] if dashboard else []
             with Supervisor(
-                plan, mountpoint, say, restart=restart, metrics=first, dashboard=dashboard, raft_groups=groups
+                plan, mountpoint, say, restart=restart, metrics=first, server_options=options, raft_groups=groups
             ) as running:
                 running.start(store, **of_volume)
                 ready.tell()
