@@ -11,7 +11,7 @@ PROTOS := $(sort $(wildcard keelfs/protos/*.proto))
 # The tests start thousands of processes, and .ci/setup does not compile their libraries.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help dist setup setup-dev setup-images demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
+.PHONY: help dist setup setup-dev setup-images setup-soak demo check test test-fast compile-tests coverage test-sync lint docs examples protos protos-check lock soak system upgrade-test image clouds kubernetes manifests posix-suite bench bench-data bench-goals bench-models bench-snapshots bench-urls bench-worst ecosystem jepsen jepsen-defects jepsen-long clean
 
 help:            ## this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*##/\t/' | expand -t 16
@@ -21,6 +21,9 @@ setup-dev: $(VENV)/.dev        ## the same, and what the tests need
 
 setup-images:
 	PYTHON="$(PYTHON)" .ci/setup images
+
+setup-soak:
+	PYTHON="$(PYTHON)" .ci/setup soak
 
 $(VENV)/.runtime: requirements.lock pyproject.toml .ci/setup
 	PYTHON="$(PYTHON)" .ci/setup runtime
@@ -81,7 +84,7 @@ dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation
 
 # `make kubernetes` runs the rest of the long tests.
-soak: setup-dev ## long runs: more rounds, steps and pairs; SHARD=I/24 runs one part, of at most 20 minutes
+soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/24 runs one part, of at most 20 minutes
 	.ci/test -m soak --ignore=tests/kubernetes --numprocesses=3 --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
 
 system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
