@@ -110,11 +110,11 @@ class Admission:
         sums_up = _sums_up(stream, kind, message)
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
             return False
-        if kind == "reserve_room" and message.renews:  # or new reservations would take the quota of data that is accepted
-            return False
+        # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
+        grace = [] if kind == "reserve_room" and message.renews else table.grace(stream.volume, stream.session)
         # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
         # are awaited only once, or busy leaseholders would hold the request back forever.
-        wanted = table.grace(stream.volume, stream.session) or self._in_the_way(stream.session, kind, message)
+        wanted = grace or self._in_the_way(stream.session, kind, message)
         if not wanted and sums_up and not reported:
             leaseholders = table.leaseholders_near(stream.volume, _tops(stream))
             wanted, reported = [(one, REPORT) for one in leaseholders if one != stream.session], True

@@ -53,7 +53,7 @@ _REFUSALS: Final = {
     errno.EACCES: _DENIED,
     errno.EPERM: _DENIED,
     errno.EROFS: (StatusCode.FAILED_PRECONDITION, "see `keelfs status`"),
-    errno.ENOSYS: (StatusCode.FAILED_PRECONDITION, "the call succeeds after that"),
+    errno.ENOSYS: (StatusCode.FAILED_PRECONDITION, "Kubernetes repeats the call"),
     errno.EBUSY: (StatusCode.FAILED_PRECONDITION, "see `keelfs snapshot list` and `keelfs status`"),
 }
 
