@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -183,6 +184,17 @@ async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> Non
     assert pb.CommitSlices(pool=pool, room=quota_bytes) == pb.CommitSlices()
     mounted.meta.reset("reconnected")
     await mounted.close(file)
+
+
+async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_lost() -> None:
+    """The mount went back to what the stream's first answer had said, and accepted data without quota until the next."""
+    mounted = Mounted(UNIT)
+    mounted.meta.attachment = replace(mounted.meta.attachment, limited=False)
+    mounted.reservation.limits_changed(True)
+    mounted.reservation.reset("lost")
+    assert mounted.reservation.limited
+    mounted.reservation.reset("reconnected")
+    assert not mounted.reservation.limited
 
 
 async def test_limits_may_come_and_go() -> None:

@@ -17,6 +17,7 @@ from tests.cluster import Cluster, keelfs
 from tests.forks import Fork
 from tests.integration.object_servers import CREDENTIALS, Bucket, Folder, Store
 from tests.integration.tcp_proxy import Proxy
+from tests.integration.test_full_disk import write_and_sync
 from tests.waiting import wait_for
 
 BLOCK = 1 << 20
@@ -201,31 +202,21 @@ def test_writers_and_readers_wait_for_a_store_that_is_away_for_long(home: Path, 
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(600)
-def test_after_the_deadline_reading_is_an_error_and_writing_still_waits(home: Path, moto: int) -> None:
+def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_back(home: Path, moto: int) -> None:
     with Proxy(moto) as proxy, closing(Bucket(moto, proxy.port)) as store, volume_on(store, home) as cluster:
-        path, data = cluster.mountpoint / "f", noise(2 * BLOCK)
+        path, new, data = cluster.mountpoint / "f", cluster.mountpoint / "new", noise(2 * BLOCK)
         path.write_bytes(data)
         cluster.unmount("mnt")
-        cluster.mount("mnt", "--cache-dir", str(home / "fresh"))
+        cluster.mount("mnt", "--cache-dir", str(home / "fresh"), "--store-timeout", "3s")
         proxy.off()
-        done: list[bytes] = []
-
-        def write() -> None:
-            (cluster.mountpoint / "new").write_bytes(data)
-            done.append(data)
-
-        writer = threading.Thread(target=write)
-        writer.start()
         started = time.monotonic()
         assert read_errno(path, data[5000:6000], 5000) == errno.EIO
-        assert 25 < time.monotonic() - started < 60
-        assert not done
+        assert time.monotonic() - started > 2
+        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+            write_and_sync(new, data)
         proxy.on()
-        writer.join(120)
-        assert done
-        assert path.read_bytes() == data
-        assert (cluster.mountpoint / "new").read_bytes() == data
+        write_and_sync(new, data)
+        assert path.read_bytes() == new.read_bytes() == data
 
 
 def test_unmounting_waits_until_a_store_that_was_away_has_everything(home: Path, moto: int) -> None:

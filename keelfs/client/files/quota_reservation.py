@@ -26,7 +26,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
 from keelfs.client.files.open_files import OpenFile
-from keelfs.client.session.events import EXPIRED
+from keelfs.client.session.events import EXPIRED, RECONNECTED
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -271,7 +271,8 @@ class QuotaReservation:
 
     def reset(self, reason: str) -> None:
         """The stream was lost or replaced, and all pools with it. Reserve quota for dirty data again."""
-        self.limited = self._meta.attachment.limited
+        if reason == RECONNECTED:  # until then, the attachment is older than the notifications
+            self.limited = self._meta.attachment.limited
         self.moved()
         self._pools = {0: Pool(0)}
         if reason == EXPIRED:
