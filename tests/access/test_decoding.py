@@ -246,6 +246,22 @@ async def test_the_requests_of_a_frame_are_not_in_memory_together(site: Site) ->
     assert peak < 48 << 20
 
 
+async def test_a_request_whose_decoding_takes_a_whole_turn_is_answered(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader put it back each time, and decoded it again for ever."""
+    peer, decode, decoded = await site.mounted("writer"), wire.decode_request, list[bytes]()
+    lane = site.server.leader_state.sessions.get(peer.attached.session).stream.lane
+
+    def slowly(raw: bytes) -> pb.Request:
+        decoded.append(raw)
+        if len(decoded) < 100:
+            lane.ends_s = 0.0
+        return decode(raw)
+
+    monkeypatch.setattr(wire, "decode_request", slowly)
+    assert not (await peer.create(b"f")).errno
+    assert len(decoded) < 100
+
+
 async def test_the_groups_of_a_change_count_towards_its_weight(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     peer, leader, weights = await site.mounted("writer"), site.server.leader_state, list[int]()
     share, submit = leader.sessions.get(peer.attached.session).stream.lane.share, leader.writes.submit
