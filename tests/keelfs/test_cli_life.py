@@ -65,7 +65,7 @@ def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
 
     keelfs("up", "-d", directory, mountpoint)
     assert (mountpoint / "f").read_bytes() == data
-    (pid,) = processes("up", str(directory), "--ready-fd")
+    (pid,) = processes("\0up\0", str(directory), "--ready-fd")  # a whole argument: a random directory name may contain "up"
     os.kill(pid, signal.SIGTERM)
     wait_for(lambda: not processes(str(directory)), "the end after SIGTERM")
     assert not os.path.ismount(mountpoint)
