@@ -211,7 +211,7 @@ def test_after_the_deadline_reading_and_writing_are_errors_until_the_store_is_ba
         proxy.off()
         started = time.monotonic()
         assert read_errno(path, data[5000:6000], 5000) == errno.EIO
-        assert time.monotonic() - started > 2
+        assert 2 < time.monotonic() - started < 60
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             write_and_sync(new, data)
         proxy.on()
