@@ -228,11 +228,12 @@ def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
 
 
 def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
-    places = (ino, r.name), (port.nodes.ino(r.newdir), r.newname)
+    target = port.nodes.ino(r.newdir)
+    places = (ino, r.name), (target, r.newname)
     port.dentries.before_rename(*places)
     if port.notifier.dropping_name in places and port.dentries.has_directory(places):
         raise FsError(errno.ESTALE)  # the drop would follow the rename, and detach the mounts below it. The kernel tries again
-    return port.operations.names.rename(ino, r.name, port.nodes.ino(r.newdir), r.newname, r.flags, caller)
+    return port.operations.names.rename(ino, r.name, target, r.newname, r.flags, caller)
 
 
 def _readlink(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:

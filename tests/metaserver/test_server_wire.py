@@ -28,8 +28,8 @@ CRED = st.builds(ops.Cred, U32, U32, st.just(()), st.just(False)) | st.builds(
     ops.Cred, U32, U32, st.lists(U32, max_size=5).map(tuple), st.just(True)
 )
 
-#: One strategy per op and the fields of its message, in the order of the dataclass.
 CHECKED = st.builds(ops.OwnerCheck, st.none() | U32, st.none() | U32, st.booleans())
+#: One strategy per op and the fields of its message, in the order of the dataclass.
 OPS = {
     "create": (
         ops.Create,
