@@ -1201,6 +1201,7 @@ class ReserveRoom(_message.Message):
     file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
     EAGAIN: others were asked to return what they do not use; ask again.
     renews: it replaces a reservation that was lost with a stream. A new leader answers these first, during its grace period.
+    A renewal gets what is free of `least`, even if that is nothing. commit: it is for the unanswered commit with this seq, and gets nothing if that is applied.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1209,10 +1210,12 @@ class ReserveRoom(_message.Message):
     LEAST_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
     RENEWS_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
     ino: _builtins.int
     least: _builtins.int
     wanted: _builtins.int
     renews: _builtins.bool
+    commit: _builtins.int
     def __init__(
         self,
         *,
@@ -1220,10 +1223,11 @@ class ReserveRoom(_message.Message):
         least: _builtins.int = ...,
         wanted: _builtins.int = ...,
         renews: _builtins.bool = ...,
+        commit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ino", b"ino", "least", b"least", "renews", b"renews", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "ino", b"ino", "least", b"least", "renews", b"renews", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

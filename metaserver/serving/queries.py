@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.core import name_order, reads
+from keelfs.core import machine, name_order, reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -376,7 +376,10 @@ def _reserve_room(query: Queries, session: LiveSession, stream: Stream, r: meta_
     m = r.reserve_room
     _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
-    pool, granted = query.reservations.reserve(session.id, inode, m.least, m.wanted)
+    least = m.least
+    if m.commit and (m.commit <= session.acked_seq or machine.find_result(query.txn, session.id, m.commit) is not None):
+        least = 0  # the state has charged that commit
+    pool, granted = query.reservations.reserve(session.id, inode, least, m.wanted, renews=m.renews)
     stream.frame.responses.add(id=r.id, first=pool, count=granted)
 
 

@@ -120,9 +120,10 @@ class Reservations:
 
     # --- requests of sessions ---
 
-    def reserve(self, session: int, inode: Inode, least: int, wanted: int) -> tuple[int, int]:
+    def reserve(self, session: int, inode: Inode, least: int, wanted: int, *, renews: bool = False) -> tuple[int, int]:
         """Reserve room for a file's data. Returns the pool's number and the bytes granted; (0, 0) means that no limit applies.
-        Raises FsError: EAGAIN when other sessions were asked to return room, EDQUOT or ENOSPC when none is left."""
+        Raises FsError: EAGAIN when other sessions were asked to return room, EDQUOT or ENOSPC when none is left. A
+        renewal is never refused: it gets what is free."""
         bounds = quotas.byte_limits(self._txn, inode, self._clock_ns())
         if not bounds:
             return 0, 0
@@ -131,7 +132,9 @@ class Reservations:
         least = charged(min(least, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
         room = free[tightest]
-        if room >= least:
+        if renews:
+            least = wanted = min(least, max(room, 0) & -UNIT)
+        if renews or room >= least:
             more = min(max(wanted - least, 0), (room - least) // SHARE) & -UNIT
             self._change(pool, least + more)
             pool.grants += 1

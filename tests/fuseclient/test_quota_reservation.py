@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from dataclasses import replace
@@ -179,11 +180,49 @@ async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> Non
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 100)
-    mounted.meta.reset("lost")
-    pool, quota_bytes = mounted.reservation.leaves(file[0], 100)
-    assert pb.CommitSlices(pool=pool, room=quota_bytes) == pb.CommitSlices()
     mounted.meta.reset("reconnected")
+    pool, quota_bytes = mounted.reservation.leaves(file[0], 100)
+    assert pb.CommitSlices(pool=pool, room=quota_bytes) == pb.CommitSlices(room=UNIT)
+    await mounted.fs.cache.settled()
+    assert not mounted.reserved  # no later write may use what the commit has used
     await mounted.close(file)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_applied: bool) -> None:
+    """It did not count until it was applied, so a new leader granted its quota again, and `close` failed."""
+    mounted = Mounted(8 * UNIT)
+    meta, file = mounted.meta, await mounted.open(b"f")
+    await mounted.write(file, 0, 5 * UNIT)
+    service = MetaSliceService(meta, mounted.reservation)
+    part = NewSlice(0, 0, await service.new_slice_id(), 3 * UNIT, 0, 3 * UNIT, b"")
+    meta.holding, meta.failures = True, {} if is_applied else {"commit_slices": errno.EIO}
+    commit = asyncio.create_task(service.commit(file[0], [part], 0, False))
+    await asyncio.sleep(0)
+    meta.holding, meta.failures = False, {}
+    meta.reset("reconnected")
+    assert mounted.reserved == (2 if is_applied else 5) * UNIT
+    await asyncio.sleep(0)
+    mounted.reservation.wanted(1)
+    assert not meta.counts["return_room"]
+    assert not mounted.reservation.take(mounted.fs.cache.files[file[0]], 5 * UNIT, UNIT)
+    meta.deliver()
+    await asyncio.gather(commit, return_exceptions=True)
+    await mounted.fs.cache.settled()
+    assert mounted.reserved == 2 * UNIT
+
+
+async def test_a_lapsed_cache_lease_keeps_the_pools() -> None:
+    """The mount forgot them though the stream went on, so it reserved twice, and never returned the first."""
+    mounted = Mounted(64 << 20)
+    file = await mounted.open(b"f")
+    await mounted.write(file, 0, UNIT)
+    mounted.meta.forget_all()
+    await mounted.close(file)
+    for _ in range(3):
+        mounted.clock.advance(IDLE_S)
+        await mounted.fs.cache.settled()
+    assert not mounted.reserved
 
 
 async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_lost() -> None:

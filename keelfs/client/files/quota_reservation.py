@@ -5,16 +5,20 @@ service grants quota in pieces that last for many writes, into one pool for each
 If the volume has no limits, `limited` is false, and a write checks nothing else.
 
 Rules
- - Limits are enforced without reservations, too (docs/concepts/quotas.md).
- A fault here only delays the error to fsync or close.
+ - Limits are enforced without reservations, too (docs/concepts/quotas.md). A fault here only delays the error to fsync or
+   close.
  - Growth is data where nothing was stored or dirty before, in units of 4 KiB. Overwriting needs no quota, and still works when
    none is left.
  - A write that fits only in part is short, as on a local file system; the next one is refused.
  - Unused quota is returned when other mounts ask for it, and after a while without writes.
+ - Pools end with their stream. On the next one, the mount renews the quota of dirty data and of unanswered commits. Until that
+   is finished, it cannot tell which quota is unused, so it neither takes nor returns any.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -92,6 +96,8 @@ class QuotaReservation:
         # Directories created here -> parent: they have no limits of their own.
         self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
         self._covers: dict[int, Cover] = {}
+        self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # those that use quota and have no answer yet
+        self._renewals = 0  # unfinished ones; each new stream begins one
         self._ticking = False
         self.limited = meta.attachment.limited
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
@@ -104,6 +110,8 @@ class QuotaReservation:
         growth = file.data.growth(offset, length)
         if not growth:
             return growth is not None
+        if self._renewals:
+            return False
         cover = self._covers.get(file.ino)
         if cover is None:
             pool = self._pool_of(file)
@@ -125,6 +133,10 @@ class QuotaReservation:
                 continue
             if self.take(file, offset, length):
                 return length
+            if self._renewals:
+                await self._time.sleep(backoff.next())
+                until = self._now() + GIVE_UP_S
+                continue
             try:
                 pool, short = await self._ask(file, growth)
             except FsError as error:
@@ -142,6 +154,8 @@ class QuotaReservation:
                 if not short:
                     continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
+            if self._renewals:
+                continue  # the refusal may have counted a commit twice
             count = self._part(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
                 raise refusal
@@ -167,11 +181,9 @@ class QuotaReservation:
         least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
         wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
         response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file.ino, least=least, wanted=wanted)))
-        pool = self._pools.get(response.first)
-        if pool is None:
-            pool = self._pools[response.first] = Pool(response.first)
-        pool.idle += response.count
-        pool.grants += 1
+        pool = self._add_grant(response)
+        if self._renewals:
+            return pool, False
         pool.step = min(2 * pool.step, STEP_MAX) if response.count >= wanted else STEP_MIN
         attr = self.attr_of(file.ino)
         if attr is not None:
@@ -187,6 +199,12 @@ class QuotaReservation:
             return pool, False
         self._watch()
         return pool, response.count < least
+
+    def _add_grant(self, response: pb.Response) -> Pool:
+        pool = self._pools.setdefault(response.first, Pool(response.first))
+        pool.idle += response.count
+        pool.grants += 1
+        return pool
 
     def _pool_of(self, file: OpenFile) -> Pool | None:
         attr = self.attr_of(file.ino)
@@ -232,6 +250,11 @@ class QuotaReservation:
         cover.held -= quota_bytes
         return cover.pool.number, quota_bytes
 
+    def sent(self, commit: pb.Request, answer: asyncio.Future[pb.Response]) -> None:
+        """Remember a commit that uses quota until it is answered."""
+        self._commits[answer] = commit
+        answer.add_done_callback(self._commits.pop)
+
     def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None:
         """The commit was refused: its data is still dirty."""
         cover = self._covers.get(ino)
@@ -270,32 +293,56 @@ class QuotaReservation:
         self._return(number, self._pools.get(number))
 
     def reset(self, reason: str) -> None:
-        """The stream was lost or replaced, and all pools with it. Reserve quota for dirty data again."""
-        if reason == RECONNECTED:  # until then, the attachment is older than the notifications
-            self.limited = self._meta.attachment.limited
+        """The stream or the session has changed. `reason`: see session/events.py."""
         self.moved()
-        self._pools = {0: Pool(0)}
         if reason == EXPIRED:
+            self._pools = {0: Pool(0)}
             self._covers.clear()
-        for ino, cover in self._covers.items():
-            lost, cover.pool, cover.held = cover.held, Pool(0, is_lost=True), 0
-            if lost:
-                self.run_in_background(self._renew(ino, cover, lost), f"reserving quota for the written data of inode {ino}")
+        elif reason == RECONNECTED:
+            self.limited = self._meta.attachment.limited
+            self._pools = {0: Pool(0)}
+            self._begin_renewal()
 
-    async def _renew(self, ino: int, cover: Cover, size: int) -> None:
-        renewal = pb.ReserveRoom(ino=ino, least=size, wanted=size, renews=True)
-        response = await self._meta.read(pb.Request(reserve_room=renewal))
-        pool = self._pools.setdefault(response.first, Pool(response.first))
-        pool.grants += 1
-        if self._covers.get(ino) is cover and cover.pool.is_lost:
-            cover.pool, cover.held = pool, response.count
-        else:
-            pool.idle += response.count
-        self._watch()
+    # --- renewing -----------------------------------------------------------------------------------------------------
+
+    def _begin_renewal(self) -> None:
+        """Request the quota of all accepted data again. The requests are queued at once, so that they precede the report
+        with which this mount ends a new leader's grace period."""
+        needs = [(ino, cover.held, 0) for ino, cover in self._covers.items() if cover.held]
+        needs += [(one.commit_slices.ino, one.commit_slices.room, one.seq) for one in self._commits.values()]
+        for cover in self._covers.values():
+            cover.pool = Pool(0, is_lost=True)
+        if needs:
+            renewals = [pb.ReserveRoom(ino=ino, least=size, renews=True, commit=seq) for ino, size, seq in needs]
+            answers = [(one.ino, self._meta.read(pb.Request(reserve_room=one))) for one in renewals]
+            self._renewals += 1
+            self.run_in_background(self._finish_renewal(answers, self._pools), "reserving quota for written data again")
+
+    async def _finish_renewal(self, answers: list[tuple[int, Awaitable[pb.Response]]], pools: dict[int, Pool]) -> None:
+        """Assign the renewed quota to the files. The rest stands for commits that name no pool of this stream, so it is
+        returned when they are answered."""
+        try:
+            renewed: dict[int, Pool] = {}
+            for ino, answer in answers:
+                with contextlib.suppress(FsError):  # the file's next write asks again, or its commit reports the error
+                    renewed[ino] = self._add_grant(await answer)
+            if pools is self._pools:  # otherwise the renewal on a later stream does this
+                for ino, cover in self._covers.items():
+                    cover.pool = renewed.get(ino, cover.pool)
+                    cover.held = min(cover.held, cover.pool.idle)
+                    cover.pool.idle -= cover.held
+            if self._commits:
+                await asyncio.wait(self._commits)
+        finally:
+            self._renewals -= 1
+        for number in filter(None, self._pools):
+            self.wanted(number)
 
     # --- returning ----------------------------------------------------------------------------------------------------
 
     def _return(self, number: int, pool: Pool | None) -> None:
+        if self._renewals:  # their end returns what is unused in every pool
+            return
         size = grants = 0
         if pool is not None:
             size, grants = pool.idle, pool.grants

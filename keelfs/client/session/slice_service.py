@@ -31,6 +31,7 @@ class Reservation(Protocol):
     limited: bool
 
     def leaves(self, ino: int, length: int) -> tuple[int, int]: ...
+    def sent(self, commit: pb.Request, answer: asyncio.Future[pb.Response]) -> None: ...
     def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None: ...
 
 
@@ -124,7 +125,10 @@ class MetaSliceService:
         pool, quota_bytes = self._reservation.leaves(ino, length)
         if quota_bytes:
             request.commit_slices.pool, request.commit_slices.room = pool, quota_bytes
-        return _covered(self._client.change(request), self._reservation, ino, length, pool, quota_bytes)
+        answer = self._client.change(request)
+        if quota_bytes:
+            self._reservation.sent(request, answer)
+        return _covered(answer, self._reservation, ino, length, pool, quota_bytes)
 
     async def read(self, ino: int, first_chunk: int, chunks: int) -> tuple[Attr, dict[int, ChunkMap]]:
         """The maps of `chunks` (1..64) chunks from `first_chunk`. A chunk without data is absent."""
