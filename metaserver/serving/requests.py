@@ -144,15 +144,16 @@ class Requests:
         for sent in pending:
             if stream.ending is not None:
                 return  # the client asks again on another stream
-            is_over = clock() > lane.ends_s  # first, or a request whose decoding takes a whole turn would never begin
+            if clock() > lane.ends_s:  # before decoding, or a request whose decoding takes a whole turn would never begin
+                lane.interrupt(partial(self.carry_out, session, stream, [sent, *pending], reported, warm))
+                break
             request = wire.decode_request(sent)
             kind = request.WhichOneof("op") or ""
             is_change = kind in changes
             # `is_tight` is the cheap half of `may_write`. The rest of the frame waits as a whole, to keep its order.
             is_tight = is_change and (share.writes >= share.allowance.writes or throttle.changes >= throttle.changes_max)
-            if is_over or (is_tight and not lane.may_write):
-                rest = partial(self.carry_out, session, stream, [sent, *pending], reported, warm)
-                lane.interrupt(rest, writes=is_change)
+            if is_tight and not lane.may_write:
+                lane.interrupt(partial(self.carry_out, session, stream, [sent, *pending], reported, warm), writes=True)
                 break
             raw, WATCHDOG.request = sent, request
             if prefetcher.is_on and request.id not in warm and self._cold.would_block(stream, request, kind):
