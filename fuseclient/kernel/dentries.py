@@ -33,7 +33,8 @@ from keelfs.protos.lease_times import CACHED_S
 
 #: For so long after another mount's change, a directory counts as contended.
 CONTENDED_S: Final = 10.0
-#: The only error of a LOOKUP after which every kernel keeps the name.
+#: The only error of a LOOKUP after which every kernel keeps the name. It also keeps the names of a failed removal or rename,
+#: which it drops after EINTR or ENOENT.
 KEEPS_NAME: Final = errno.ENOMEM
 #: The kernel starts a lifetime when the caller wakes up, which is later than the reply.
 _WAKING_S: Final = CACHED_S
@@ -41,6 +42,7 @@ _CONTENDED_MAX: Final = 20_000
 _SWEEP_MIN: Final = 10_000
 
 #: The inode, the time when the name expires, and `replies.identity_of`. A plain tuple, which the garbage collector ignores.
+#: Inode 0 is a placeholder for a name in a rename. It stays if the rename fails.
 Dentry: TypeAlias = tuple[int, float, int]
 Place: TypeAlias = tuple[int, bytes]  # a parent and a name
 _DIRECTORY: Final = stat.S_IFDIR >> 12  # in the lowest four bits of an identity
@@ -113,12 +115,18 @@ class Dentries:
 
     def before_rename(self, *places: Place) -> None:
         """Give both names the longer lifetime. The kernel moves the lifetime with the file, and another mount may change the
-        new name before the reply. The new name of a directory enters the table in any case, so that no late drop hits it."""
+        new name before the reply. The new name of a directory enters the table in any case, so that a late drop spares it."""
         until_s = max((self.get(*place) or _MISSING)[1] for place in places)
-        for parent, name in places if until_s > self._clock() or self.has_directory(places) else ():
+        if until_s <= self._clock() and not self.has_directory(places):
+            return
+        for parent, name in places:
             ino, _, identity = self.get(parent, name) or _MISSING
             self._names.setdefault(parent, {})[name] = (ino, until_s, identity)
             self._until_s[parent] = max(until_s, self._until_s.get(parent, 0.0))
+
+    def may_be_outdated(self, parent: int, name: bytes) -> bool:
+        """Whether a notification about this name, which the kernel is renaming, may be waiting for the directory's lock."""
+        return not (self.get(parent, name) or _MISSING)[0] or (self.is_cached(parent, name) and self.is_contended(parent))
 
     def renamed(self, old: Place, new: Place, *, exchanged: bool) -> None:
         """Record a rename that has succeeded."""

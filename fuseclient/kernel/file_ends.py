@@ -104,9 +104,11 @@ class FileEnds:
         current = self._rounds.get(nodeid)
         is_repetition = current is not None and current.receive(offset, pid)
         if length == size and end < old_size:
-            if current is not None and is_repetition and pid and offset not in current.passed:
-                current.passed.add(offset)
-                current.advancing[pid], current.until_s = False, monotonic() + DEFER_S
+            if current is not None and is_repetition and pid:
+                current.advancing[pid] = False
+                if offset not in current.passed:
+                    current.passed.add(offset)
+                    current.until_s = monotonic() + DEFER_S
             return True
         has_real_end = length > 0 or not offset  # after an empty answer, the kernel takes `offset` for the size
         if end >= old_size or (has_real_end and not is_dropping):

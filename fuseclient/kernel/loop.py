@@ -84,6 +84,7 @@ _DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
+_DROP_NAMES_AT_EINTR: Final = frozenset({Opcode.LOOKUP, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2})
 _SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
 
 
@@ -593,7 +594,7 @@ class KernelDriver:
             return
         dying = is_dying(pending.caller.pid)
         if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
-            self._leave(unique, KEEPS_NAME if pending.route.opcode == Opcode.LOOKUP else errno.EINTR)
+            self._leave(unique, KEEPS_NAME if pending.route.opcode in _DROP_NAMES_AT_EINTR else errno.EINTR)
         elif self._ended is not None and not self._ended.done():
             self._loop.call_later(_LOOK_AGAIN_S, self._leave_if_dying, unique, looks - dying)
 

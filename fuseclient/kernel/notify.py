@@ -179,7 +179,7 @@ class KernelNotifier:
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
-        self.dropping_name: Place | None = None  # the thread of `names` may be writing a drop of this name
+        self.name_being_dropped: Place | None = None  # the thread of `names` may be writing a drop of this name
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
@@ -279,17 +279,24 @@ class KernelNotifier:
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
         """The messages that drop a name, for the thread to write. If the kernel has got the name anew, it is only expired,
-        because it may have mounts of its own.
+        because it may have mounts of its own. Before Linux 6.5, which cannot expire a name, it is dropped all the same.
 
         A message waits for the lock of the directory, whose holder may be renaming another directory to this name. So the
-        expiry goes first, and the table decides after that wait."""
+        expiry goes first, and the table decides after that wait. A later rename enters the table and then reads
+        `name_being_dropped`; this thread sets that and then reads the table. So at least one of them sees the other."""
         nodeid = self._nodes.nodeid(parent)
         if self._flags:
             yield inval_entry(nodeid, name, self._flags)
-        self.dropping_name = (parent, name)
+        self.name_being_dropped = (parent, name)
         if not self._flags or dentries.get(parent, name) is None:
             yield inval_entry(nodeid, name, 0)
-        self.dropping_name = None
+        self.name_being_dropped = None  # the thread has written the last message
+
+    def expire_renamed(self, parent: int, name: bytes) -> None:
+        """Expire the new name of a rename whose old name may have changed before it. The kernel gives the new name the inode
+        and the lifetime that it had for the old one, and the notification about the old one then finds nothing."""
+        if self._flags:
+            self.names.put((parent, name), [inval_entry(self._nodes.nodeid(parent), name, self._flags)])
 
     def expire_entry(self, parent: int, name: bytes) -> None:
         """Expire a name that may not have changed."""

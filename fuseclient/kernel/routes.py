@@ -231,9 +231,22 @@ def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
     target = port.nodes.ino(r.newdir)
     places = (ino, r.name), (target, r.newname)
     port.dentries.before_rename(*places)
-    if port.notifier.dropping_name in places and port.dentries.has_directory(places):
+    new_names = places if r.flags & RENAME_EXCHANGE else places[1:]
+    if port.notifier.name_being_dropped in new_names and port.dentries.has_directory(places):
         raise FsError(errno.ESTALE)  # the drop would follow the rename, and detach the mounts below it. The kernel tries again
-    return port.operations.names.rename(ino, r.name, target, r.newname, r.flags, caller)
+    renaming = port.operations.names.rename(ino, r.name, target, r.newname, r.flags, caller)
+    return _sparing_target(renaming) if port.dentries.has_directory(places[1:]) else renaming
+
+
+async def _sparing_target(renaming: Awaitable[None]) -> None:
+    """Finish a rename over a directory. After ENOENT the kernel would drop that name too, with the mounts below it. After
+    ESTALE it looks both names up again, and finds by itself which one is missing."""
+    try:
+        await renaming
+    except FsError as error:
+        if error.errno == errno.ENOENT:
+            raise FsError(errno.ESTALE, error.detail) from error
+        raise
 
 
 def _readlink(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
@@ -503,8 +516,12 @@ def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> 
 
 
 def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
-    _loses_name(port, port.nodes.ino(r.newdir), r.newname)
-    port.dentries.renamed((ino, r.name), (port.nodes.ino(r.newdir), r.newname), exchanged=bool(r.flags & RENAME_EXCHANGE))
+    old, new, is_exchange = (ino, r.name), (port.nodes.ino(r.newdir), r.newname), bool(r.flags & RENAME_EXCHANGE)
+    _loses_name(port, *new)
+    for source, target in ((old, new), (new, old)) if is_exchange else ((old, new),):
+        if port.caches_names and port.dentries.may_be_outdated(*source):
+            port.notifier.expire_renamed(*target)
+    port.dentries.renamed(old, new, exchanged=is_exchange)
     return replies.done(unique)
 
 

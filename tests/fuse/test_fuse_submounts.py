@@ -103,6 +103,28 @@ def test_they_outlast_a_pause_and_a_flood_of_changes(cluster: Cluster, here: Pat
     cluster.unmount("paused")
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("words", [("rmdir", "deep"), ("mv", "-T", "up", "deep")], ids=["rmdir", "rename"])
+def test_they_outlast_a_change_whose_caller_is_killed(cluster: Cluster, here: Path, words: tuple[str, ...]) -> None:
+    """The caller got EINTR, so the kernel dropped the names, though the change then failed."""
+    top = cluster.mount(words[0], "--entry-cache", "1h", "--attr-cache", "1h") / here.name
+    with submounts(top) as check:
+        for name in ("deep", "up", "."):
+            os.listdir(here / name)  # ends the leases, under which the mount would answer by itself
+        for name in ("deep", "up"):
+            (top / name).stat()
+        cluster.server.tell(signal.SIGSTOP)
+        try:
+            with subprocess.Popen(words, cwd=top) as caller:
+                wait_for(lambda: "request_wait" in Path(f"/proc/{caller.pid}/wchan").read_text(), "the waiting call")
+                let_pass(0.2, "the call may have been one that the mount answers itself")
+                caller.kill()
+        finally:
+            cluster.server.tell(signal.SIGCONT)
+        check()
+    cluster.unmount(words[0])
+
+
 def test_they_outlast_a_takeover(cluster: Cluster, here: Path) -> None:
     held = Held(cluster, "held")
     with mounted(held), submounts(held.path / here.name) as check:

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator
 from functools import partial
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -87,6 +87,38 @@ def test_no_directory_is_renamed_to_a_name_that_is_being_dropped(listener: Liste
     assert not list(messages)
     rename()
     assert listener.dentries.get(9, b"a") is not None, "a later drop must spare the name"
+
+
+@pytest.mark.parametrize("change", ["none", "before", "during", "doubt"])
+def test_the_new_name_expires_if_another_mount_has_overtaken_the_rename(listener: Listener, change: str) -> None:
+    """The drop of the old name waited for the rename, and found nothing. So the new name led to the replaced file."""
+    port = Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier)
+    request, route = SimpleNamespace(newdir=77, name=b"a", newname=b"b", flags=0), routes.routes(0)[Opcode.RENAME]
+    listener.notifier.start(expires_names=True)
+    with listener.notifier.names.wake:  # the thread cannot write meanwhile
+        if change == "before":
+            listener.notifier.invalidate_entry(9, b"a")
+        route.call(port, 9, request, None)
+        if change == "during":
+            listener.notifier.invalidate_entry(9, b"a")
+        if change == "doubt":
+            listener.notifier.expire_directory(9)
+        route.encode(port, 1, 9, request, None)
+        assert listener.notifier.names.queued.get((77, b"b")) == (
+            None if change == "none" else [notify.inval_entry(1, b"b", 1)]
+        )
+
+
+async def test_a_rename_of_a_missing_name_spares_the_directory_that_it_would_replace(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After ENOENT, the kernel drops both names."""
+    monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
+    listener.dentries.add(9, [(b"b", attr(21))], 1.0)
+    port = Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier)
+    port.operations.names.rename = AsyncMock(side_effect=FsError(errno.ENOENT))
+    with pytest.raises(FsError, match="ESTALE"):
+        await routes.routes(0)[Opcode.RENAME].call(port, 9, SimpleNamespace(newdir=9, name=b"a", newname=b"b", flags=0), None)
 
 
 def test_an_expired_name_stays_in_the_table(listener: Listener) -> None:
