@@ -84,8 +84,10 @@ dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 	$(BIN)/python -m build --no-isolation
 
 # `make kubernetes` runs the rest of the long tests.
+SOAK = .ci/test --ignore=tests/kubernetes --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
 soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/24 runs one part, of at most 20 minutes
-	.ci/test -m soak --ignore=tests/kubernetes --numprocesses=3 --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
+	$(SOAK) -m "soak and not alone" --numprocesses=3
+	$(SOAK) -m "soak and alone" --numprocesses=0 || [ $$? = 5 ] # 5: the shard has no such test
 
 system: setup-dev ## the random test of the whole system, for an hour or SECONDS=N; SEED=S repeats a run; needs root
 	$(BIN)/python -m tests.system $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED))

@@ -22,6 +22,8 @@ SECONDS_FILE: Final = Path(__file__).with_name("soak_seconds.json")
 PIECE_S: Final = 240.0
 #: Of a test that was never measured.
 GUESS_S: Final = 20.0
+#: How many tests a shard runs at once. A test that is marked `alone` takes the time of so many.
+WORKERS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +73,9 @@ def divide(tests: Sequence[str], seconds: Mapping[str, float], count: int) -> li
 def select(config: pytest.Config, items: list[pytest.Item], shard: Shard) -> dict[pytest.Item, str]:
     """Leave only the shard's tests in `items`. Returns the name of each one's piece."""
     soak = {item.nodeid: item for item in items if item.get_closest_marker("soak")}
-    pieces = divide(list(soak), recorded_seconds(), shard.count)[shard.number - 1]
+    alone = {function_of(test) for test, item in soak.items() if item.get_closest_marker("alone")}
+    seconds = {test: length_s * (WORKERS if test in alone else 1) for test, length_s in recorded_seconds().items()}
+    pieces = divide(list(soak), seconds, shard.count)[shard.number - 1]
     chosen = {soak[test]: f"piece{number}" for number, piece in enumerate(pieces) for test in piece.tests}
     config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
     items[:] = chosen

@@ -48,6 +48,7 @@ async def remove(url: str, count: int) -> tuple[float, list[float]]:
 
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
+@pytest.mark.alone
 def test_a_big_tree_is_removed_fast_without_delaying_others(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start()

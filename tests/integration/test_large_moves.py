@@ -85,6 +85,7 @@ def test_a_volume_moves_off_a_full_disk(home: Path, left_mib: int) -> None:
         require_clean(cluster)
 
 
+@pytest.mark.alone
 def test_a_large_volume_moves_under_writes_with_a_short_pause(home: Path) -> None:
     files = int(1_000_000 * SCALE)
     with filled(home, files) as cluster:

@@ -220,6 +220,7 @@ def spend(folder: Path, count: int = 50) -> float:
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 def test_three_nested_quotas_cost_little(home: Path) -> None:
     """Two volumes of one server in turn, one with limits and one without any; the quickest rounds count, the others were
     disturbed."""
