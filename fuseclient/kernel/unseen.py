@@ -1,6 +1,6 @@
 """Cleans up after an operation whose caller was killed before it completed.
 
-The kernel was told EINTR, so it does not know whether the change was made, and it has released the directory's lock. When the
+The kernel has got an error, so it does not know whether the change was made, and it has released the directory's lock. When the
 operation completes, the kernel's cached names and attributes of the files concerned are invalidated, and a file that was opened
 is closed.
 """

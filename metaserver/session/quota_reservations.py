@@ -131,10 +131,10 @@ class Reservations:
         free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
         least = charged(min(least, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
-        room = free[tightest]
+        room = max(free[tightest], 0)  # the pools may hold more than is left, for example of a lowered limit
         if renews:
-            least = wanted = min(least, max(room, 0) & -UNIT)
-        if renews or room >= least:
+            least = wanted = min(least, room & -UNIT)
+        if room >= least:
             more = min(max(wanted - least, 0), (room - least) // SHARE) & -UNIT
             self._change(pool, least + more)
             pool.grants += 1

@@ -7,6 +7,7 @@ import errno
 import os
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from hypothesis import given
@@ -212,17 +213,41 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
     assert mounted.reserved == 2 * UNIT
 
 
-async def test_a_lapsed_cache_lease_keeps_the_pools() -> None:
-    """The mount forgot them though the stream went on, so it reserved twice, and never returned the first."""
+async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None:
+    """It got a negative amount, which no answer can hold, and that stopped the server."""
+    mounted = Mounted(10 * UNIT)
+    meta, file = mounted.meta, await mounted.open(b"f")
+    meta.leader.tables.reservations.reserve(meta.other, meta.path(b"f"), 10 * UNIT, 0)
+    mounted.limit(2 * UNIT)
+    renewed = await meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file[0], least=UNIT, renews=True)))
+    assert (renewed.count, mounted.reserved) == (0, 10 * UNIT)
+
+
+async def test_an_unanswered_renewal_ends_with_its_stream() -> None:
+    """The next stream sent it again beside its own, so the mount took twice its quota from the renewals of others."""
     mounted = Mounted(64 << 20)
-    file = await mounted.open(b"f")
+    meta, file = mounted.meta, await mounted.open(b"f")
     await mounted.write(file, 0, UNIT)
-    mounted.meta.forget_all()
-    await mounted.close(file)
-    for _ in range(3):
-        mounted.clock.advance(IDLE_S)
-        await mounted.fs.cache.settled()
-    assert not mounted.reserved
+    meta.holding = True
+    meta.reset("reconnected")
+    meta.holding = False
+    meta.events.reset.emit("lost")
+    meta.session.resume(())
+    assert not meta.session.next_frame()
+    await mounted.fs.cache.settled()
+
+
+async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None:
+    """The report overtook them, and ended the grace period. Other mounts then took the quota."""
+    meta = LocalMeta(leases=True)
+    meta.holding = True
+    with mock.patch.object(meta, "send_frame") as send_frame:
+        renewal = meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=ROOT, renews=True)))
+        meta.router.held._give_back(pb.Recall.EVERYTHING)
+        assert not send_frame.called
+        meta.deliver()
+        await asyncio.gather(renewal, return_exceptions=True)
+        send_frame.assert_called_once_with(pb.ClientFrame(returned=[pb.Recall.EVERYTHING]))
 
 
 async def test_a_limit_that_is_newer_than_the_stream_still_counts_when_that_is_lost() -> None:

@@ -18,7 +18,6 @@ Rules
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -97,7 +96,7 @@ class QuotaReservation:
         self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
         self._covers: dict[int, Cover] = {}
         self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # those that use quota and have no answer yet
-        self._renewals = 0  # unfinished ones; each new stream begins one
+        self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # while it is unfinished: its answers, with their inodes
         self._ticking = False
         self.limited = meta.attachment.limited
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
@@ -110,7 +109,7 @@ class QuotaReservation:
         growth = file.data.growth(offset, length)
         if not growth:
             return growth is not None
-        if self._renewals:
+        if self._renewal:
             return False
         cover = self._covers.get(file.ino)
         if cover is None:
@@ -133,7 +132,7 @@ class QuotaReservation:
                 continue
             if self.take(file, offset, length):
                 return length
-            if self._renewals:
+            if self._renewal:
                 await self._time.sleep(backoff.next())
                 until = self._now() + GIVE_UP_S
                 continue
@@ -154,7 +153,7 @@ class QuotaReservation:
                 if not short:
                     continue  # another file may have used the grant meanwhile, so `take` must check again
                 refusal = FsError(errno.EDQUOT, "a quota is exhausted")
-            if self._renewals:
+            if self._renewal:
                 continue  # the refusal may have counted a commit twice
             count = self._part(file, offset, length)  # POSIX: write what fits, and fail only if nothing does
             if not count:
@@ -182,7 +181,7 @@ class QuotaReservation:
         wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
         response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file.ino, least=least, wanted=wanted)))
         pool = self._add_grant(response)
-        if self._renewals:
+        if self._renewal:
             return pool, False
         pool.step = min(2 * pool.step, STEP_MAX) if response.count >= wanted else STEP_MIN
         attr = self.attr_of(file.ino)
@@ -293,55 +292,53 @@ class QuotaReservation:
         self._return(number, self._pools.get(number))
 
     def reset(self, reason: str) -> None:
-        """The stream or the session has changed. `reason`: see session/events.py."""
+        """The stream was lost or replaced, and all pools with it. `reason`: see session/events.py."""
         self.moved()
+        for answer in self._renewal:
+            answer.cancel()  # or the next stream would send the request again, beside its own
+        self._renewal, self._pools = {}, {0: Pool(0)}
         if reason == EXPIRED:
-            self._pools = {0: Pool(0)}
             self._covers.clear()
-        elif reason == RECONNECTED:
+        for cover in self._covers.values():
+            cover.pool = Pool(0, is_lost=True)
+        if reason == RECONNECTED:  # until then, the attachment is older than the notifications
             self.limited = self._meta.attachment.limited
-            self._pools = {0: Pool(0)}
             self._begin_renewal()
 
     # --- renewing -----------------------------------------------------------------------------------------------------
 
     def _begin_renewal(self) -> None:
-        """Request the quota of all accepted data again. The requests are queued at once, so that they precede the report
-        with which this mount ends a new leader's grace period."""
+        """Request the quota of all accepted data again."""
         needs = [(ino, cover.held, 0) for ino, cover in self._covers.items() if cover.held]
         needs += [(one.commit_slices.ino, one.commit_slices.room, one.seq) for one in self._commits.values()]
-        for cover in self._covers.values():
-            cover.pool = Pool(0, is_lost=True)
+        for ino, size, seq in needs:
+            request = pb.Request(reserve_room=pb.ReserveRoom(ino=ino, least=size, renews=True, commit=seq))
+            self._renewal[self._meta.read(request)] = ino
         if needs:
-            renewals = [pb.ReserveRoom(ino=ino, least=size, renews=True, commit=seq) for ino, size, seq in needs]
-            answers = [(one.ino, self._meta.read(pb.Request(reserve_room=one))) for one in renewals]
-            self._renewals += 1
-            self.run_in_background(self._finish_renewal(answers, self._pools), "reserving quota for written data again")
+            self.run_in_background(self._finish_renewal(self._renewal), "reserving quota for written data again")
 
-    async def _finish_renewal(self, answers: list[tuple[int, Awaitable[pb.Response]]], pools: dict[int, Pool]) -> None:
+    async def _finish_renewal(self, renewal: dict[asyncio.Future[pb.Response], int]) -> None:
         """Assign the renewed quota to the files. The rest stands for commits that name no pool of this stream, so it is
-        returned when they are answered."""
-        try:
-            renewed: dict[int, Pool] = {}
-            for ino, answer in answers:
-                with contextlib.suppress(FsError):  # the file's next write asks again, or its commit reports the error
-                    renewed[ino] = self._add_grant(await answer)
-            if pools is self._pools:  # otherwise the renewal on a later stream does this
-                for ino, cover in self._covers.items():
-                    cover.pool = renewed.get(ino, cover.pool)
-                    cover.held = min(cover.held, cover.pool.idle)
-                    cover.pool.idle -= cover.held
-            if self._commits:
-                await asyncio.wait(self._commits)
-        finally:
-            self._renewals -= 1
-        for number in filter(None, self._pools):
-            self.wanted(number)
+        returned when they are answered. If a request has failed, the file's next write asks again."""
+        answers = zip(renewal.values(), await asyncio.gather(*renewal, return_exceptions=True), strict=True)
+        if renewal is not self._renewal:
+            return
+        pools = {ino: self._add_grant(answer) for ino, answer in answers if isinstance(answer, pb.Response)}
+        for ino, cover in self._covers.items():
+            cover.pool = pools.get(ino, cover.pool)
+            cover.held = min(cover.held, cover.pool.idle)
+            cover.pool.idle -= cover.held
+        if self._commits:
+            await asyncio.wait(self._commits)
+        if renewal is self._renewal:
+            self._renewal = {}
+            for number in filter(None, self._pools):
+                self.wanted(number)
 
     # --- returning ----------------------------------------------------------------------------------------------------
 
     def _return(self, number: int, pool: Pool | None) -> None:
-        if self._renewals:  # their end returns what is unused in every pool
+        if self._renewal:  # its end returns what is unused in every pool
             return
         size = grants = 0
         if pool is not None:

@@ -47,6 +47,7 @@ class HeldDirectories:
         self._link = link
         self._stream: object | None = object()  # stands for the current stream; leases and recalls end with it
         self._remote: dict[_Answer, list[int]] = {}  # changes that the service is deciding, and the inodes that they name
+        self._renewals: set[_Answer] = set()  # of quota reservations, while they are unanswered
         self._touched: dict[object, set[int]] = {}  # for each lease or load on its way: what such changes have named meanwhile
 
     # --- taking ---
@@ -240,11 +241,19 @@ class HeldDirectories:
         """Make the caches ask for an inode again, and distrust the answers under way."""
         self._link.events.notification.emit(pb.Notification(inval_inode=pb.InvalInode(ino=ino)))
 
+    def report_after(self, renewal: _Answer) -> None:
+        """Answer a recall of everything only after this renewal of quota. That answer may end a new leader's grace period, and
+        other mounts could then take the quota."""
+        self._renewals.add(renewal)
+        renewal.add_done_callback(self._renewals.discard)
+
     def _give_back(self, what: int) -> None:
         stream = self._stream
 
         def send_return() -> None:
-            if stream is self._stream:
+            if what == pb.Recall.EVERYTHING and self._renewals:
+                next(iter(self._renewals)).add_done_callback(lambda _: send_return())
+            elif stream is self._stream:
                 self._link.sender.send_frame(pb.ClientFrame(returned=[what]))
 
         self.journal.when_answered(self.journal.last, send_return)

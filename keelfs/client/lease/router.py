@@ -120,7 +120,10 @@ class Router:
             return self._link.sender.send(request, change=False)
         ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
-        return answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
+        answer = answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
+        if kind == "reserve_room" and request.reserve_room.renews:
+            self.held.report_after(answer)
+        return answer
 
     def _needed(self, ino: int, request: pb.Request) -> int:
         """The change up to which the service must have the journal before it can answer a read of this inode.
