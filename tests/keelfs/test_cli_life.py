@@ -55,6 +55,11 @@ def test_up_in_the_background_and_again(up: tuple[Path, Path]) -> None:
     keelfs("up", "-d", directory, mountpoint, "--metrics", metrics)
     (mountpoint / "f").write_bytes(data)
     assert scrape_at(metrics)("keelfs_mounts_connected", volume="main") == 1
+    (mountpoint / "scratch").mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "none", mountpoint / "scratch"], check=True)
+    assert "scratch is mounted inside" in keelfs("down", directory, check=False).stderr  # it detached the tmpfs silently
+    subprocess.run(["umount", mountpoint / "scratch"], check=True)
+    (mountpoint / "scratch").rmdir()
     # A second one for the same place is refused, and does no harm.
     again = keelfs("up", directory, mountpoint, check=False)
     assert again.returncode != 0

@@ -14,6 +14,7 @@ from keelfs.admin.mounting.unmounting import require_clean_end, unmount_and_stor
 from keelfs.admin.node import group_directory, local_plan
 from keelfs.admin.node.local_plan import META
 from keelfs.admin.node.processes import end
+from keelfs.base import mount_table
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
@@ -35,6 +36,9 @@ def stop(directory: Path) -> list[str]:
     url = None if plan is None else VolumeUrl.parse(plan.url)
     mountpoints = [mount.mountpoint for mount in keelfs_mounts() if url is not None and _is_of(mount, url, or_other=serves)]
     mounts = {mountpoint: MountRecord(mountpoint).pid() for mountpoint in mountpoints}
+    for mountpoint, pid in mounts.items():
+        if pid is not None:  # `up` would detach its mount together with them
+            _require_nothing_inside(mountpoint, mountpoints)
     for mountpoint, pid in mounts.items():  # first: if one is in use, its programs would hang without the server
         if pid not in own:
             unmount_and_store(mountpoint)
@@ -51,6 +55,14 @@ def stop(directory: Path) -> list[str]:
         if pid is not None:
             require_clean_end(pid, mountpoint)
     return ended
+
+
+def _require_nothing_inside(mountpoint: Path, ending: Sequence[Path]) -> None:
+    """Raise ClientError if a file system that is not `ending` is mounted inside this one. A tmpfs would lose its files."""
+    for line in mount_table.mount_lines():
+        inner = Path(mount_table.unescape(line.split(" ")[4]))
+        if inner.is_relative_to(mountpoint) and inner not in ending:
+            raise ClientError(f"nothing was stopped, because {inner} is mounted inside {mountpoint}; unmount it first")
 
 
 def _children(process: int) -> Sequence[int]:
