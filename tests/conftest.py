@@ -40,7 +40,7 @@ gc.set_threshold(20_000, 10, 10)
 os.environ.update(SUITE_SETTINGS)
 
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
-settings.register_profile("patient", settings(), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("patient", settings(), derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
 
 

@@ -283,9 +283,10 @@ TestClones.settings = settings(max_examples=15, stateful_step_count=40, deadline
 
 
 @pytest.mark.soak
-def test_clones_for_long() -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_clones_for_long(tenth: int) -> None:
     run_state_machine_as_test(
-        Clones, settings=settings(max_examples=2000, stateful_step_count=80, deadline=None, print_blob=True)
+        Clones, settings=settings(max_examples=200, stateful_step_count=80, deadline=None, print_blob=True)
     )
 
 

@@ -518,9 +518,10 @@ TestLocksBesideTable.settings = settings(max_examples=30, stateful_step_count=40
 
 
 @pytest.mark.soak
-def test_locks_beside_the_table_for_long() -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_locks_beside_the_table_for_long(tenth: int) -> None:
     run_state_machine_as_test(
-        LocksBesideTable, settings=settings(TestLocksBesideTable.settings, max_examples=1000, print_blob=True)
+        LocksBesideTable, settings=settings(TestLocksBesideTable.settings, max_examples=100, print_blob=True)
     )
 
 

@@ -306,9 +306,10 @@ TestCoreBesideModel.settings = settings(
 
 
 @pytest.mark.soak
-def test_the_core_beside_the_model_for_long() -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_the_core_beside_the_model_for_long(tenth: int) -> None:
     run_state_machine_as_test(
-        CoreBesideModel, settings=settings(TestCoreBesideModel.settings, max_examples=1000, print_blob=True)
+        CoreBesideModel, settings=settings(TestCoreBesideModel.settings, max_examples=100, print_blob=True)
     )
 
 

@@ -178,9 +178,10 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
 
 
 @pytest.mark.soak
-def test_quotas_for_long() -> None:
-    """50,000 steps."""
-    run_state_machine_as_test(Quotas, settings=settings(TestQuotas.settings, max_examples=1000, print_blob=True))
+@pytest.mark.parametrize("tenth", range(10))
+def test_quotas_for_long(tenth: int) -> None:
+    """50,000 steps in all."""
+    run_state_machine_as_test(Quotas, settings=settings(TestQuotas.settings, max_examples=100, print_blob=True))
 
 
 def test_a_directory_that_is_its_own_ancestor_is_damage_and_no_endless_way_up() -> None:

@@ -250,11 +250,12 @@ TestFiles.settings = settings(max_examples=15, stateful_step_count=30, deadline=
 
 
 @pytest.mark.soak
-def test_files_for_long() -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_files_for_long(tenth: int) -> None:
     from hypothesis.stateful import run_state_machine_as_test
 
     run_state_machine_as_test(
-        Files, settings=settings(max_examples=2000, stateful_step_count=60, deadline=None, print_blob=True)
+        Files, settings=settings(max_examples=200, stateful_step_count=60, deadline=None, print_blob=True)
     )
 
 

@@ -189,8 +189,9 @@ TestTrash.settings = settings(max_examples=25, stateful_step_count=50, deadline=
 
 
 @pytest.mark.soak
-def test_the_trash_for_long() -> None:
-    run_state_machine_as_test(Trash, settings=settings(TestTrash.settings, max_examples=1000, print_blob=True))
+@pytest.mark.parametrize("tenth", range(10))
+def test_the_trash_for_long(tenth: int) -> None:
+    run_state_machine_as_test(Trash, settings=settings(TestTrash.settings, max_examples=100, print_blob=True))
 
 
 @settings(deadline=None)

@@ -430,9 +430,10 @@ TestFileMachine = FileMachine.TestCase
 
 
 @pytest.mark.soak
-def test_file_machine_for_long() -> None:
+@pytest.mark.parametrize("tenth", range(10))
+def test_file_machine_for_long(tenth: int) -> None:
     from hypothesis.stateful import run_state_machine_as_test
 
     run_state_machine_as_test(
-        FileMachine, settings=settings(max_examples=2000, stateful_step_count=60, deadline=None, print_blob=True)
+        FileMachine, settings=settings(max_examples=200, stateful_step_count=60, deadline=None, print_blob=True)
     )

@@ -359,7 +359,8 @@ def test_a_lease_changes_no_answer(steps: list[Step]) -> None:
 
 
 @pytest.mark.soak
-@settings(max_examples=3000, deadline=None, suppress_health_check=list(HealthCheck))
+@pytest.mark.parametrize("tenth", range(10))
+@settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(STEPS, max_size=40))
-def test_a_lease_changes_no_answer_for_long(steps: list[Step]) -> None:
+def test_a_lease_changes_no_answer_for_long(tenth: int, steps: list[Step]) -> None:
     asyncio.run(run(steps))

@@ -20,6 +20,7 @@ from keelfs.admin.backup import dump_file
 from keelfs.admin.backup.volume_load import load
 from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
 from keelfs.config.target import server_admin_addresses
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration import made_dump
@@ -266,7 +267,8 @@ def test_a_million_files(home: Path) -> None:
         cluster.server.start()
         before, busy = highest_memory(cluster.server.pid), cpu_seconds(cluster.server.pid)
         started = time.monotonic()
-        keelfs("volume", "load", file, cluster.url)
+        load = keelfs("volume", "load", file, cluster.url, check=False)  # the objects of this dump do not exist
+        assert (load.returncode, "the store lacks data" in load.stderr) == (ExitCode.PARTIAL, True), load.stderr[-2000:]
         loaded = time.monotonic()
         keelfs("volume", "dump", cluster.url, home / "again")
         dumped = time.monotonic()

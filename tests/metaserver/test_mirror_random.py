@@ -129,12 +129,10 @@ async def test_whatever_breaks_between_a_source_and_its_mirror(tmp_path: Path) -
 
 
 @pytest.mark.soak
-async def test_whatever_breaks_for_long(tmp_path: Path) -> None:
-    for seed in range(40):
-        print(f"KEELFS_MIRROR_SEED={seed}")
-        directory = tmp_path / str(seed)
-        directory.mkdir()
-        await run(directory, random.Random(seed), 150)
+@pytest.mark.parametrize("seed", range(40))
+async def test_whatever_breaks_for_long(tmp_path: Path, seed: int) -> None:
+    print(f"KEELFS_MIRROR_SEED={seed}")
+    await run(tmp_path, random.Random(seed), 150)
 
 
 async def run(tmp_path: Path, chance: random.Random, steps: int) -> None:

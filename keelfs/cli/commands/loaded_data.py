@@ -41,7 +41,7 @@ def report(found: Findings, url: str) -> None:
         for path in paths:
             say(f"    {path}")
     for text in found.trouble:
-        fail(f"the file data was not checked: {text}")
+        fail(f"the file data was not checked to its end: {text}")
     if found.exit_code:
         fail(f"the volume exists, but may be incomplete; see the details with: {command('fsck', url)}")
         raise typer.Exit(ExitCode.PARTIAL)
