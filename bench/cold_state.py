@@ -100,6 +100,9 @@ class Client:
         [first] = self.ask([pb.Request(lookup=pb.Lookup(parent=frames[0].attached.root, name=b"d0000000"))])
         self._directories = range(ino := int.from_bytes(first.attr[:8], "little"), ino + directories)
 
+    def close(self) -> None:
+        self._socket.close()
+
     def _receive(self) -> list[pb.ServerFrame]:
         if not (data := self._socket.recv(1 << 20)):
             raise BenchError("the server has closed the connection")
@@ -176,8 +179,8 @@ def _latencies_ms(client: Client, cached: Sequence[pb.Request], seconds: float) 
 def _rows(data: Path, directories: int, enter: Callable[[], None], seconds: float, *, prefetches: bool) -> Iterator[Row]:
     with open(data / "state/data.mdb", "rb") as file:  # the cgroup must pay for each page
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-    with server(data, enter, prefetches=prefetches) as (pid, address, _):
-        client, forks = Client(address, directories), multiprocessing.get_context("fork")
+    with server(data, enter, prefetches=prefetches) as (pid, address, _), closing(Client(address, directories)) as client:
+        forks = multiprocessing.get_context("fork")
         cached = [client.lookup() for _ in range(_CACHED_NAMES)]
         client.ask(cached)
         for load in ("idle", *LOADS):

@@ -297,6 +297,7 @@ def _open_session(w: Inputs) -> Iterator[None]:
     inodes = [*range(w.chains[0][0], w.chains[0][0] + wire.OPEN_INODES_MAX)]
     yield
     w.session(session=before.attached.session, secret=before.attached.secret, open_inodes=inodes).close()
+    before.drop()
 
 
 def _lease_ids(w: Inputs) -> Iterator[None]:

@@ -305,8 +305,11 @@ class FileMachine(RuleBasedStateMachine):
     @precondition(lambda self: not self.flushes)
     @rule()
     def reopen(self) -> None:
+        async def close() -> None:  # on the loop, because it may start a compaction
+            assert self.file.close() is None
+
         self._flush()
-        assert self.file.close() is None
+        self.loop.run_until_complete(close())
         self._run(self.path.close())
         self._open()
         assert self.file.size == self.size
