@@ -11,9 +11,9 @@ other mounts, so two mounts could wait for each other. Three rules make that rar
 - The names of a *contended* directory, which another mount has just changed, get no lifetime.
 
 The kernel has one name for a directory, and keeps it after it has expired. When a lookup finds the directory in another parent,
-the kernel moves that name. It cannot do so within rename(2), which holds the lock that it needs, and the call fails with ESTALE
-(__d_unalias in fs/dcache.c). The kernel repeats such a call once, so the driver drops the former name before the caller's next
-lookup. If the kernel has moved the name, this has no effect.
+the kernel moves that name. It cannot do so while any rename(2) between two directories is under way, and the call fails with
+ESTALE (__d_unalias in fs/dcache.c). So the driver drops the former name before it answers. If the caller itself has locked the
+former parent, that drop comes too late. The kernel then repeats the call once, so the caller's next lookup waits for the drop.
 """
 
 from __future__ import annotations
@@ -92,6 +92,10 @@ class Dentries:
         """The name that the kernel has for a directory, unless it is in this parent."""
         place = self._places.get(ino)
         return None if place is None or place[0] == parent or ino not in self._nodes else place
+
+    def moved(self, ino: int, place: Place) -> None:
+        """Record where a lookup has found a directory."""
+        self._places[ino] = place
 
     def remove_former(self, ino: int, place: Place) -> bool:
         """Remove a directory's former name. False: it has that name again, or another inode has it."""

@@ -165,27 +165,27 @@ def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
     if port.moved and caller.pid in port.moved:
         return _lookup_after_drop(port, ino, r, caller)
     found = port.operations.names.lookup(ino, r.name, caller)
-    if isinstance(found, Attr):
-        return _note_move(port, ino, r, caller, found)
-    return None if found is None else _await_lookup(port, ino, r, caller, found)
+    if found is None or (isinstance(found, Attr) and port.dentries.place_elsewhere(found.ino, ino) is None):
+        return found
+    return _await_lookup(port, ino, r, caller, found)
 
 
 async def _lookup_after_drop(port: Port, ino: int, r: codec.Named, caller: Caller) -> Attr | None:
     await port.notifier.drop_former_name(*port.moved.pop(caller.pid), locked=ino)
-    return await _await_lookup(port, ino, r, caller, result_of(port.operations.names.lookup(ino, r.name, caller)))
+    return await _await_lookup(port, ino, r, caller, port.operations.names.lookup(ino, r.name, caller))
 
 
-async def _await_lookup(port: Port, ino: int, r: codec.Named, caller: Caller, found: Awaitable[Attr | None]) -> Attr | None:
-    attr = await found
-    return None if attr is None else _note_move(port, ino, r, caller, attr)
-
-
-def _note_move(port: Port, parent: int, r: codec.Named, caller: Caller, attr: Attr) -> Attr:
-    """Record it if a lookup has found a directory that the kernel has in another parent. Returns `attr`."""
-    place = port.dentries.place_elsewhere(attr.ino, parent)
-    if place is not None and r.name not in _NO_NAMES:
-        port.moved.put(caller.pid, (attr.ino, place))
-    return attr
+async def _await_lookup(
+    port: Port, ino: int, r: codec.Named, caller: Caller, found: Attr | Awaitable[Attr | None] | None
+) -> Attr | None:
+    """Finish a lookup. If it finds a directory that the kernel has in another parent, drop that name first (dentries.py)."""
+    attr = await result_of(found)
+    if attr is None or r.name in _NO_NAMES or (former := port.dentries.place_elsewhere(attr.ino, ino)) is None:
+        return attr
+    port.dentries.moved(attr.ino, (ino, r.name))
+    await port.notifier.drop_former_name(attr.ino, former, locked=ino)
+    port.moved.put(caller.pid, (attr.ino, former))
+    return await result_of(port.operations.names.lookup(ino, r.name, caller))  # the name may have changed meanwhile
 
 
 def _kills(port: Port, ino: int, caller: Caller) -> bool:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import errno
 import os
 import random
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -279,3 +281,28 @@ def test_a_directory_that_another_mount_has_moved_can_be_renamed(
     (top / "second/moved").rename(top / target / "moved")
     assert os.listdir(here / target / "moved") == ["file"]
     cluster.unmount("renaming")
+
+
+@pytest.mark.soak
+def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster: Cluster, here: Path) -> None:
+    """The kernel can move no name while a rename holds its lock, and it repeats a call only once. So `stat` gave ESTALE."""
+    for name in ("first/outer", "first/inner", "second", "from/renamed", "to"):
+        (here / name).mkdir(parents=True)
+    top, frozen = cluster.mount("looking", "--entry-cache", "0") / here.name, cluster.mount("frozen") / here.name
+    for name in ("first/outer", "first/inner"):
+        (top / name).stat()
+    (here / "first/outer").rename(here / "second/outer")
+    (here / "first/inner").rename(here / "second/outer/inner")
+    for name in ("second", "second/outer", "second/outer/inner", "from", "to"):
+        os.listdir(frozen / name)  # ends the leases; and the rename below has to wait for this mount
+    with ThreadPoolExecutor(1) as thread:
+        cluster.mounts["frozen"].tell(signal.SIGSTOP)
+        try:
+            renaming = thread.submit(os.rename, top / "from/renamed", top / "to/renamed")
+            wait_for((here / "to/renamed").exists, "the rename at the server")
+            assert (top / "second/outer/inner").stat().st_nlink == 2
+            assert not renaming.done()
+        finally:
+            cluster.mounts["frozen"].tell(signal.SIGCONT)
+    for name in ("looking", "frozen"):
+        cluster.unmount(name)
