@@ -175,11 +175,12 @@ class KernelNotifier:
         self.pages = PageDrops(self._drop)  # contents of files, listings of directories
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = Names(self._write)
+        self.former_names = Names(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
         self.ends = FileEnds(self.pages, partial(inval_inode, data=True))
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver
-        self.name_being_dropped: Place | None = None  # the thread of `names` may be writing a drop of this name
+        self.names_being_dropped: list[Place] = []  # a thread may be writing a drop of each
         self.may_cache = True
         self.old_acls: set[int] = set()  # inodes of the kernel whose changes the mount may have missed
         self.has_inherited = False  # the kernel has inodes from an earlier worker, which `nodes` lacks
@@ -195,6 +196,7 @@ class KernelNotifier:
         self.pages.start()
         self._ranges.start()
         self.names.start()
+        self.former_names.start()
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:
         self.invalidated.mark(ino)
@@ -269,13 +271,16 @@ class KernelNotifier:
         elif self._directory_changes(parent) and self._dentries.remove(parent, name):
             self.names.put((parent, name), self._drop_name(self._dentries, parent, name))
 
-    async def drop_former_name(self, ino: int, place: Place, *, locked: int) -> None:
-        """Drop the name that a moved directory had (dentries.py). This waits as `_clear` does, unless the name is in the
-        directory that the caller has `locked`."""
-        if self._dentries is not None and self._dentries.remove_former(ino, place):
-            self.names.put(place, self._drop_name(self._dentries, *place))
-            if place[0] != locked:
-                await self._clear(self.names.settled(), 0.0, {})
+    async def drop_former_name(self, ino: int, place: Place, *, locked: int) -> bool:
+        """Drop the name that a moved directory had (dentries.py). This waits as long as `_clear` does, unless the name is in
+        the directory that the caller has `locked`. False: the drop may still be waiting."""
+        if self._dentries is None or not self._dentries.remove_former(ino, place):
+            return True
+        self.former_names.put(place, self._drop_name(self._dentries, *place))
+        if place[0] == locked or (written := self.former_names.settled()) is None:
+            return place[0] != locked
+        await asyncio.wait([written], timeout=CACHED_S)
+        return written.done()
 
     def _drop_name(self, dentries: Dentries, parent: int, name: bytes) -> Iterator[bytes]:
         """The messages that drop a name, for the thread to write. If the kernel has got the name anew, it is only expired,
@@ -283,14 +288,14 @@ class KernelNotifier:
 
         A message waits for the lock of the directory, whose holder may be renaming another directory to this name. So the
         expiry goes first, and the table decides after that wait. A later rename enters the table and then reads
-        `name_being_dropped`; this thread sets that and then reads the table. So at least one of them sees the other."""
+        `names_being_dropped`; this thread adds to that and then reads the table. So at least one of them sees the other."""
         nodeid = self._nodes.nodeid(parent)
         if self._flags:
             yield inval_entry(nodeid, name, self._flags)
-        self.name_being_dropped = (parent, name)
+        self.names_being_dropped.append((parent, name))
         if not self._flags or dentries.get(parent, name) is None:
             yield inval_entry(nodeid, name, 0)
-        self.name_being_dropped = None  # the thread has written the last message
+        self.names_being_dropped.remove((parent, name))  # the thread has written the last message
 
     def expire_renamed(self, parent: int, name: bytes) -> None:
         """Expire the new name of a rename whose old name may have changed before it. The kernel gives the new name the inode
@@ -402,9 +407,9 @@ class KernelNotifier:
         self.pages.close()
         self._ranges.close()
         self.names.close()
-        threads = [
-            thread for thread in (*self.pages.threads, *self._ranges.threads, self.names.thread) if thread.ident is not None
-        ]
+        self.former_names.close()
+        made = (*self.pages.threads, *self._ranges.threads, self.names.thread, self.former_names.thread)
+        threads = [thread for thread in made if thread.ident is not None]
         until = time.monotonic() + _JOIN_S
         for thread in threads:
             thread.join(max(0, until - time.monotonic()))

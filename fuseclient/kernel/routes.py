@@ -76,7 +76,7 @@ class Port:
         self.totals = totals or Totals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        #: By the process whose last lookup has found a moved directory: that directory, and its former name (dentries.py).
+        #: By the process whose last lookup could not drop a moved directory's former name: the directory, and that name (dentries.py).
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
@@ -183,8 +183,8 @@ async def _await_lookup(
     if attr is None or r.name in _NO_NAMES or (former := port.dentries.place_elsewhere(attr.ino, ino)) is None:
         return attr
     port.dentries.moved(attr.ino, (ino, r.name))
-    await port.notifier.drop_former_name(attr.ino, former, locked=ino)
-    port.moved.put(caller.pid, (attr.ino, former))
+    if not await port.notifier.drop_former_name(attr.ino, former, locked=ino):
+        port.moved.put(caller.pid, (attr.ino, former))
     return await result_of(port.operations.names.lookup(ino, r.name, caller))  # the name may have changed meanwhile
 
 
@@ -232,7 +232,7 @@ def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
     places = (ino, r.name), (target, r.newname)
     port.dentries.before_rename(*places)
     new_names = places if r.flags & RENAME_EXCHANGE else places[1:]
-    if port.notifier.name_being_dropped in new_names and port.dentries.has_directory(places):
+    if any(name in port.notifier.names_being_dropped for name in new_names) and port.dentries.has_directory(places):
         raise FsError(errno.ESTALE)  # the drop would follow the rename, and detach the mounts below it. The kernel tries again
     renaming = port.operations.names.rename(ino, r.name, target, r.newname, r.flags, caller)
     return _sparing_target(renaming) if port.dentries.has_directory(places[1:]) else renaming

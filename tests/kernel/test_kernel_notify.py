@@ -7,6 +7,7 @@ import errno
 import socket
 import stat
 import struct
+import threading
 from collections.abc import Iterator
 from functools import partial
 from types import SimpleNamespace
@@ -23,7 +24,7 @@ from keelfs.fuseclient.kernel.notify import DeviceChannel, KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.protos.attr_layout import ATTR
 from keelfs.protos.lease_times import CACHED_S
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 
 def attr(ino: int) -> Attr:
@@ -297,6 +298,18 @@ def test_a_lookup_does_not_wait_for_a_drop_that_needs_its_own_lock(listener: Lis
     """After a stat of a moved directory, the program's next lookup in the former parent took a second."""
     listener.dentries.remove(9, b"a")
     listener.notifier.start(expires_names=True)
-    with listener.notifier.names.wake, pytest.raises(StopIteration):  # the thread cannot write meanwhile
+    with listener.notifier.former_names.wake, pytest.raises(StopIteration):  # the thread cannot write meanwhile
         listener.notifier.drop_former_name(20, (9, b"a"), locked=9).send(None)
     assert listener.messages(2) == [notify.inval_entry(9, b"a", flags) for flags in (1, 0)]
+
+
+async def test_the_drop_of_a_former_name_overtakes_blocked_notifications(listener: Listener) -> None:
+    """They waited for the lock of the lookup that waited for the drop. It gave up after a second, and `stat` gave ESTALE."""
+    unblocked = threading.Event()
+    listener.notifier.names.put("blocked", (b"late" for _ in range(1) if unblocked.wait(DEADLINE_S)))
+    listener.notifier.start(expires_names=True)
+    try:
+        await listener.notifier.drop_former_name(20, (9, b"a"), locked=77)
+        assert listener.messages(2) == [notify.inval_entry(9, b"a", flags) for flags in (1, 0)]
+    finally:
+        unblocked.set()
