@@ -76,7 +76,7 @@ class Port:
         self.totals = totals or Totals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
-        #: By the process whose last lookup could not drop a moved directory's former name: the directory, and that name (dentries.py).
+        #: By the process whose last lookup could not drop a moved directory's former name: that directory, and the name.
         self.moved: BoundedMap[int, tuple[int, Place]] = BoundedMap(_CALLERS_MAX)
         self.caches_names = self.nodes.is_exact and operations.entry_ttl_s > 0
         self.is_doubtful = False
