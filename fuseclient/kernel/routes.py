@@ -37,6 +37,7 @@ from keelfs.client.operations import (
     Operations,
 )
 from keelfs.client.statistics.meter import Totals
+from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.callers import locks_open_file
@@ -595,6 +596,8 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
         items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
     if port.doubts_acls:
         items = [item._replace(attr=None) if item.attr and port.notifier.has_old_acls(item.ino) else item for item in items]
+    elsewhere = port.dentries.place_elsewhere  # the kernel may silently fail to move such a name, so leave that to a lookup
+    items = [item._replace(attr=None) if item.type == DIRECTORY_TYPE and elsewhere(item.ino, ino) else item for item in items]
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
     port.nodes.add_all([attr.ino for _, attr in listing.referenced])

@@ -284,7 +284,8 @@ def test_a_directory_that_another_mount_has_moved_can_be_renamed(
 
 
 @pytest.mark.soak
-def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster: Cluster, here: Path) -> None:
+@pytest.mark.parametrize("lists", [False, True], ids=["lookup", "listing"])
+def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster: Cluster, here: Path, lists: bool) -> None:
     """The kernel can move no name while a rename holds its lock, and it repeats a call only once. So `stat` gave ESTALE."""
     for name in ("first/outer", "first/inner", "second", "from/renamed", "to"):
         (here / name).mkdir(parents=True)
@@ -300,6 +301,8 @@ def test_a_path_through_two_moved_directories_works_while_a_rename_waits(cluster
         try:
             renaming = thread.submit(os.rename, top / "from/renamed", top / "to/renamed")
             wait_for((here / "to/renamed").exists, "the rename at the server")
+            if lists:  # the kernel fails to move the name here too, and does not say so
+                assert os.listdir(top / "second") == ["outer"]
             assert (top / "second/outer/inner").stat().st_nlink == 2
             assert not renaming.done()
         finally:
