@@ -363,25 +363,23 @@ class KernelNotifier:
 
     def settled(self) -> Awaitable[None] | None:
         """See KernelCache."""
-        waiting = self.pages.settled()
-        names = self.names.settled()
-        if names is not None:
-            waiting.append(names)
+        waiting = self.pages.settled() + self._names_settled()
         return _all(waiting) if waiting else None
+
+    def _names_settled(self) -> list[asyncio.Future[None]]:
+        return [written for queue in (self.names, self.former_names) if (written := queue.settled()) is not None]
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
         """See KernelCache."""
-        names, expired_s = self.names.settled(), self._expired_s
+        names, expired_s = self._names_settled(), self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
-        return self._clear(names, expired_s, pages) if names is not None or pages or expired_s > time.monotonic() else None
+        return self._clear(names, expired_s, pages) if names or pages or expired_s > time.monotonic() else None
 
-    async def _clear(
-        self, names: asyncio.Future[None] | None, expired_s: float, pages: dict[int, asyncio.Future[None]]
-    ) -> None:
+    async def _clear(self, names: list[asyncio.Future[None]], expired_s: float, pages: dict[int, asyncio.Future[None]]) -> None:
         """A request on a directory holds its lock until it is answered, which may wait for another mount, which waits for this
         one. So the wait for a blocked name ends after CACHED_S. With the default --entry-cache, it has expired by then."""
-        if names is not None:
-            await asyncio.wait([names], timeout=CACHED_S)
+        if names:
+            await asyncio.wait(names, timeout=CACHED_S)
         if (left_s := expired_s - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
         for ino, whole in pages.items():

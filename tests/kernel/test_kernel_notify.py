@@ -313,3 +313,46 @@ async def test_the_drop_of_a_former_name_overtakes_blocked_notifications(listene
         assert listener.messages(2) == [notify.inval_entry(9, b"a", flags) for flags in (1, 0)]
     finally:
         unblocked.set()
+
+
+async def test_an_acknowledgement_waits_for_the_drop_of_a_former_name(listener: Listener) -> None:
+    """The name had left the table, so its invalidation queued nothing, and the other mount's rename returned too early."""
+    listener.notifier.start(expires_names=True)
+    with listener.notifier.former_names.wake:  # the thread cannot write meanwhile
+        await listener.notifier.drop_former_name(20, (9, b"a"), locked=9)
+        waits = [listener.notifier.cleared([]), listener.notifier.settled()]
+    for wait in waits:
+        assert wait is not None
+        await wait
+
+
+def looking_port(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """The kernel has the directories 20 and 21 as `a` and `b` in 9."""
+    monkeypatch.setattr(dentries, "identity_of", lambda attr: stat.S_IFDIR >> 12)
+    listener.dentries.add(9, [(b"a", attr(20)), (b"b", attr(21))], 0.0)
+    return Mock(nodes=listener.nodes, dentries=listener.dentries, notifier=listener.notifier, moved={})
+
+
+async def test_a_lookup_that_a_rename_has_overtaken_spares_the_new_name(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It took the new name for the former one. The drop detached the mounts below the directory."""
+
+    async def answer_late(*_: object) -> Attr:
+        listener.dentries.renamed((9, b"a"), (10, b"a"), exchanged=False)
+        return attr(20)
+
+    port = looking_port(listener, monkeypatch)
+    port.operations.names.lookup = answer_late
+    await routes.routes(0)[Opcode.LOOKUP].call(port, 9, SimpleNamespace(name=b"a"), Mock())
+    assert not listener.notifier.former_names.queued
+
+
+async def test_a_name_that_gets_another_moved_directory_during_the_drop(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second one kept its former name, of which the driver then knew nothing."""
+    port = looking_port(listener, monkeypatch)
+    port.operations.names.lookup.side_effect = [attr(20), attr(21), attr(21)]
+    assert (await routes.routes(0)[Opcode.LOOKUP].call(port, 10, SimpleNamespace(name=b"c"), Mock())).ino == 21
+    assert list(listener.notifier.former_names.queued) == [(9, b"a"), (9, b"b")]
