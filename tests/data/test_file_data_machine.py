@@ -198,15 +198,15 @@ class FileMachine(RuleBasedStateMachine):
         self.store.fail_puts.clear()
         self.service.refuse = 0
 
-        async def other() -> None:
+        async def other() -> int:
             path = StoreDataPath(self.store, self.service, self.settings, clock=self.clock, threads=self.threads)
             file = path.file(self.service.attr())
             file.write(file.append_at, memoryview(b"o" * size), False, append=True)
             await pump(file.flush(), self.threads)
             await pump(path.close(), self.threads)
+            return file.size  # as of its commit. A flush that is under way here may be committed before or after that
 
-        self.loop.run_until_complete(other())
-        end = self.service.attr().fields.size - size
+        end = self.loop.run_until_complete(other()) - size
         self.content[end : self.size + size] = b"o" * size + self.content[end : self.size]
         self.size += size
         self.file.refresh(self.service.attr())
