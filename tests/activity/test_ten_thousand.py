@@ -55,6 +55,7 @@ class Pinger(threading.Thread):
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[1] < SESSIONS + 4000, reason="needs more file descriptors")
 def test_ten_thousand_sessions(home: Path) -> None:
     metrics = f"127.0.0.1:{free_ports(1, 1)[0]}"

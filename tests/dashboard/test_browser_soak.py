@@ -72,6 +72,7 @@ def times_s(served, expected):
 
 
 @pytest.mark.soak
+@pytest.mark.alone
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
 def test_no_page_is_slow_in_a_large_cluster(home):
     slowest = host_of(SESSIONS - 1)

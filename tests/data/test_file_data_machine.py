@@ -408,6 +408,7 @@ class FileMachine(RuleBasedStateMachine):
             self._check_the_end()
         finally:
             self.patch.undo()
+            self.loop.close()  # otherwise a later test would fail with the warning
 
     def _check_the_end(self) -> None:
         self._settle()
@@ -423,7 +424,6 @@ class FileMachine(RuleBasedStateMachine):
         for at in (0, NEAR, CHUNK_BYTES - NEAR, CHUNK_BYTES):
             assert self._read(at, NEAR) == self._expected(at, NEAR)
         self._run(self.path.close())
-        self.loop.close()
 
 
 FileMachine.TestCase.settings = settings(
