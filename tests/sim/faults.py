@@ -9,8 +9,10 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from errno import EAGAIN
 
 from keelfs.raft import membership as members
+from keelfs.raft.errors import Refused
 from tests.raft.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.network import Weather
@@ -263,9 +265,15 @@ def _change_members(cluster: Cluster, rng: random.Random, seconds: float) -> Non
     elif outside and rng.random() < 0.7:
         member = cluster.seats[rng.choice(outside)].member
         cluster.admin.change(lambda m: members.add(m, member))
-    elif len(now.voters) > 2 and not _hides_a_lost_disk(cluster, leader.node.timing.election_max_s):
+    elif len(now.voters) > 2:
         name = rng.choice(sorted(now.voters))
-        cluster.admin.change(lambda m: members.remove(m, name), then=lambda answer: _gone(cluster, name, answer))
+
+        def remove(present: members.Membership) -> members.Membership:  # a leader that is stopped calls this later
+            if _hides_a_lost_disk(cluster, leader.node.timing.election_max_s):
+                raise Refused(EAGAIN, "the simulator withdraws the removal")
+            return members.remove(present, name)
+
+        cluster.admin.change(remove, then=lambda answer: _gone(cluster, name, answer))
 
 
 def _hides_a_lost_disk(cluster: Cluster, notice_s: float) -> bool:

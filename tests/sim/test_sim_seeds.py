@@ -93,6 +93,7 @@ def test_runs_are_not_idle() -> None:
     "seed",
     [
         pytest.param(81199562079, id="a voter was removed before the leader could know of a lost disk"),
+        pytest.param(223073420095, id="a removal waited at a stopped leader until a disk was lost"),
         pytest.param(883088875773, id="an acknowledgement of a lost disk was doubled to its successor"),
     ],
 )
