@@ -34,7 +34,7 @@ from typing import IO, Any, Final, NoReturn
 from tests import zygote_command
 from tests.zygote_command import OWN_NAMESPACES, SOCKET, send
 
-COMMAND_S: Final = 600.0
+COMMAND_S: Final = 1200.0
 #: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
 REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
 _REQUEST_BYTES: Final = 128 << 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import pytest
@@ -94,6 +94,22 @@ async def test_a_volume_moves_back_and_forth_through_many_faults(seed: int) -> N
         moved += await cluster.move() is not cluster.owner
         cluster.check_at_rest()
     assert cluster.move_in(cluster.owner).moves == moved
+
+
+async def test_the_target_drops_its_notes_in_one_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each step began at the first note, and passed over all deleted ones."""
+    cluster, starts, scan = Cluster(3), list[bytes](), DictTxn.scan
+
+    def recording(txn: DictTxn, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        if prefix == keys.received(cluster.volume):
+            starts.append(after)
+        return scan(txn, prefix, after)
+
+    once_at(cluster, Receive.RELEASE, lambda: monkeypatch.setattr(DictTxn, "scan", recording))
+    await cluster.move()
+    assert len(starts) > 3
+    assert starts[:-1] == sorted(set(starts)), "only the last step begins at the first note again"
+    cluster.check_at_rest()
 
 
 async def test_a_target_that_loses_its_copy_after_the_commit_gets_another() -> None:

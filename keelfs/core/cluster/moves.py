@@ -52,7 +52,7 @@ class Move:
     """`group`: the other side of the last move. `batches`: how many the target has. `aborted`: the groups that may still have
     keys of an aborted move, each with the ticket that discards them; `why`: the reason of the last abort. `owner`: the cluster
     id under which the volume owns its objects, as long as it is in the Raft cluster `owner_in`. `since`: the log index at
-    which it arrived here."""
+    which it arrived here. `dropped`: in hex, the last key whose note the target has dropped, while it drops them all."""
 
     phase: Phase = Phase.HERE
     moves: int = 0
@@ -64,6 +64,7 @@ class Move:
     since: int = 0
     owner: str = ""
     owner_in: str = ""
+    dropped: str = ""
 
     @property
     def ticket(self) -> Ticket:
@@ -116,6 +117,7 @@ def decode(value: bytes) -> Move:
         numbers = [*move.ticket, move.group, move.batches, move.since, *[number for one in move.aborted for number in one]]
         if any(type(one) is not int for one in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
             raise TypeError("a field has the wrong type")
+        bytes.fromhex(move.dropped)
         return replace(move, aborted=tuple([(group, moves, attempt) for group, moves, attempt in move.aborted]))
     except (ValueError, TypeError, IndexError) as error:
         raise CorruptState(f"the record of a volume's move cannot be read: {error}") from error

@@ -100,8 +100,8 @@ def _begin(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if txn.get(keys.volume_name(op.name)) not in (None, codec.encode_count(op.volume)):
         raise FsError(errno.EEXIST, "it has another volume of that name")
     move = replace(move, moves=op.moves, attempt=op.attempt, group=op.group, batches=0)
-    if _drop_notes(txn, op.volume, with_keys=True):
-        return replace(move, phase=Phase.DISCARDING), True
+    if rest := _drop_notes(txn, op.volume, move, with_keys=True):
+        return replace(rest, phase=Phase.DISCARDING), True
     volumes.drop_record(txn, op.volume)
     txn.put(keys.volume(op.volume), codec.encode_volume(Volume(op.volume, op.name, Ino(0), "{}", 0, False, away=True)))
     txn.put(keys.volume_name(op.name), codec.encode_count(op.volume))
@@ -163,8 +163,8 @@ def _activate(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]
 def _release(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if move.phase is not Phase.ARRIVED or move.moves != op.moves + 1:
         return move, False
-    if _drop_notes(txn, op.volume, with_keys=False):
-        return move, True
+    if rest := _drop_notes(txn, op.volume, move, with_keys=False):
+        return rest, True
     return replace(move, phase=Phase.HERE, batches=0), False
 
 
@@ -172,21 +172,26 @@ def _discard(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     if move.phase not in (Phase.ARRIVING, Phase.DISCARDING, Phase.GONE) or (op.moves, op.attempt) < move.ticket:
         return move, False
     move = replace(move, moves=op.moves, attempt=op.attempt, batches=0)
-    if _drop_notes(txn, op.volume, with_keys=True):
-        return replace(move, phase=Phase.DISCARDING), True
+    if rest := _drop_notes(txn, op.volume, move, with_keys=True):
+        return replace(rest, phase=Phase.DISCARDING), True
     volumes.drop_record(txn, op.volume)
     return replace(move, phase=Phase.GONE), False
 
 
-def _drop_notes(txn: WriteTxn, volume: int, *, with_keys: bool) -> bool:
-    """One step. Returns whether there were any."""
+def _drop_notes(txn: WriteTxn, volume: int, move: Move, *, with_keys: bool) -> Move | None:
+    """Drop some notes, and return the record for the next step. None: a scan from the start finds no more.
+
+    A step continues behind the last one, because a scan passes over every deleted key that is not checkpointed yet."""
     prefix = keys.received(volume)
-    notes = [note for note, _ in islice(txn.scan(prefix), KEYS_MAX)]
+    after = prefix + bytes.fromhex(move.dropped) if move.dropped else b""
+    notes = [note for note, _ in islice(txn.scan(prefix, after), KEYS_MAX)]
     for note in notes:
         txn.delete(note)
         if with_keys:
             txn.delete(note[len(prefix) :])
-    return bool(notes)
+    if not notes and not after:
+        return None
+    return replace(move, dropped=notes[-1][len(prefix) :].hex() if notes else "")
 
 
 _STEPS: Final[dict[int, Callable[[WriteTxn, ReceiveVolume, Move], tuple[Move, bool]]]] = {
