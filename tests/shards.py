@@ -35,7 +35,7 @@ class Shard:
     def parse(text: str) -> Shard:
         number, _, count = text.partition("/")
         if not (number.isdecimal() and count.isdecimal() and 1 <= int(number) <= int(count)):
-            raise argparse.ArgumentTypeError(f"{text!r} is not a shard; write I/N with I from 1 to N, such as 3/24")
+            raise argparse.ArgumentTypeError(f"{text!r} is not a shard; write I/N with I from 1 to N, such as 3/40")
         return Shard(int(number), int(count))
 
 
