@@ -181,12 +181,14 @@ async def _await_lookup(
 ) -> Attr | None:
     """Finish a lookup. If it finds a directory that the kernel has in another parent, drop that name first (dentries.py)."""
     known = port.dentries.get(ino, r.name)
-    checked = known[0] if known is not None and port.dentries.place_elsewhere(known[0], ino) is None else None
+    # The inode that had this name before the request. If it is elsewhere afterwards, that place is newer than the answer.
+    here = known[0] if known is not None and port.dentries.place_elsewhere(known[0], ino) is None else None
     attr = await result_of(found)
-    if attr is not None and attr.ino == checked:
-        return attr  # the kernel only checks its name. If that is elsewhere by now, this mount has just renamed it
-    while attr is not None and r.name not in _NO_NAMES and (former := port.dentries.place_elsewhere(attr.ino, ino)):
-        port.dentries.moved(attr.ino, (ino, r.name))
+    while attr is not None and attr.ino != here and r.name not in _NO_NAMES:
+        if (former := port.dentries.place_elsewhere(attr.ino, ino)) is None:
+            break
+        here = attr.ino
+        port.dentries.moved(here, (ino, r.name))
         if not await port.notifier.drop_former_name(attr.ino, former, locked=ino):
             port.moved.put(caller.pid, (attr.ino, former))
         attr = await result_of(port.operations.names.lookup(ino, r.name, caller))  # the name may have changed meanwhile

@@ -356,3 +356,19 @@ async def test_a_name_that_gets_another_moved_directory_during_the_drop(
     port.operations.names.lookup.side_effect = [attr(20), attr(21), attr(21)]
     assert (await routes.routes(0)[Opcode.LOOKUP].call(port, 10, SimpleNamespace(name=b"c"), Mock())).ino == 21
     assert list(listener.notifier.former_names.queued) == [(9, b"a"), (9, b"b")]
+
+
+async def test_a_rename_during_the_drop_of_a_former_name_keeps_its_new_name(
+    listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The repeated lookup took the newest name for another former one."""
+    places = iter([(9, b"a"), (11, b"newest"), (10, b"c")])
+
+    def lookup(*_: object) -> Attr:
+        listener.dentries.moved(20, next(places))
+        return attr(20)
+
+    port = looking_port(listener, monkeypatch)
+    port.operations.names.lookup = lookup
+    await routes.routes(0)[Opcode.LOOKUP].call(port, 10, SimpleNamespace(name=b"c"), Mock())
+    assert list(listener.notifier.former_names.queued) == [(9, b"a")]

@@ -97,6 +97,8 @@ class Move:
 
 
 NEVER_MOVED: Final = Move()
+#: Of a key that moves with a volume.
+KEY_BYTES_MAX: Final = 300
 #: The source can abort a move in these phases.
 UNCOMMITTED: Final = (Phase.COPYING, Phase.PAUSED)
 _SERVED: Final = frozenset(codec.MARK + bytes([phase]) for phase in Phase if phase < Phase.PAUSED)
@@ -117,7 +119,8 @@ def decode(value: bytes) -> Move:
         numbers = [*move.ticket, move.group, move.batches, move.since, *[number for one in move.aborted for number in one]]
         if any(type(one) is not int for one in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
             raise TypeError("a field has the wrong type")
-        bytes.fromhex(move.dropped)
+        if len(bytes.fromhex(move.dropped)) > KEY_BYTES_MAX:
+            raise ValueError("a key is too long")
         return replace(move, aborted=tuple([(group, moves, attempt) for group, moves, attempt in move.aborted]))
     except (ValueError, TypeError, IndexError) as error:
         raise CorruptState(f"the record of a volume's move cannot be read: {error}") from error

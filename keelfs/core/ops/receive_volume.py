@@ -30,7 +30,6 @@ from keelfs.core.write_buffer import WriteBuffer
 
 #: Of one step, which blocks other operations for some 10 ms.
 KEYS_MAX: Final = 1000
-_KEY_BYTES_MAX: Final = 300
 #: Each move may skip a stripe of each group. Snapshots need inode numbers below 2^48.
 _INODES_MAX: Final = 15 << 44
 _VERSION_MAX: Final = 1 << 43  # half of what the wire has
@@ -120,7 +119,7 @@ def _keys(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]:
     every = (*op.keys, *op.deleted)
     if len(op.keys) != len(op.values) or len(every) > KEYS_MAX:
         raise FsError(errno.EINVAL, f"a batch has at most {KEYS_MAX} keys, each with a value")
-    if any(key[:1] not in move_keys.MOVING or len(key) > _KEY_BYTES_MAX for key in every):
+    if any(key[:1] not in move_keys.MOVING or len(key) > moves.KEY_BYTES_MAX for key in every):
         raise FsError(errno.EINVAL, "a batch has a key that does not move with a volume")
     for key in op.deleted:
         if txn.get(note := keys.received(op.volume) + key) is not None:
