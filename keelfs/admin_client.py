@@ -261,23 +261,44 @@ class AdminClient:
         request = admin_pb2.MoveVolumeRequest(volume=name, group=group, abort=abort, force=force, replace_copy=replace_copy)
         return self._call("MoveVolume", request, reads=True)  # type: ignore[no-any-return]  # the same again does no harm
 
+    # backups
+
+    def backup_settings(self) -> admin_pb2.BackupSettings:
+        """Where the backups go, with their recovery key."""
+        return self._call("GetBackups", admin_pb2.GetBackupsRequest(), reads=True)  # type: ignore[no-any-return]
+
+    def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.BackupSettings:
+        """An empty `store` turns backups off. `unless_set`: only if they were never set up or turned off."""
+        request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
+        return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
+
+    def run_backup(self, volume: str, *, whole_log: bool = False) -> admin_pb2.Backup:
+        """Make an earlier backup of a volume. Without one, only wait until the store has all changes of this Raft group."""
+        request = admin_pb2.RunBackupRequest(volume=volume, whole_log=whole_log)
+        return self._call("RunBackup", request, timeout_s=_LONG_S, reads=not volume)  # type: ignore[no-any-return]
+
+    def delete_backup(self, backup: admin_pb2.Backup) -> None:
+        """The volume need not exist any more."""
+        try:
+            self._call("DeleteBackup", backup, reads=True)
+        except ClientError as error:
+            if error.errno != _errno.ENOENT:
+                raise
+            self._call("DeleteBackup", admin_pb2.Backup(uuid=backup.uuid, name=backup.name), reads=True)
+
+    def kept_for_backups(self, volume: str) -> int:
+        """The number below which the volume must delete no slice, because listed backups may need it."""
+        return int(self._call("KeptForBackups", admin_pb2.RunBackupRequest(volume=volume), reads=True).slices_below)
+
+    def note_rehearsal(self, archive: str, error: str, warning: str) -> None:
+        self._call("NoteRehearsal", admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning), reads=True)
+
     # dumps
 
-    def dump(self, volume: str, path: bytes, backup: str = "", base: str = "", position: bytes = b"") -> Iterator[bytes]:
-        """A dump of a volume or of a directory in it, piece by piece. With `backup`: the records of its snapshot,
-        if possible only those that have changed since the backup `base`. `position`: where that one was interrupted."""
-        request = admin_pb2.DumpRequest(volume=volume, path=path, backup=backup, base=base, position=position)
-        for piece in self._pieces("Dump", request):
+    def dump(self, volume: str, path: bytes) -> Iterator[bytes]:
+        """A dump of a volume or of a directory in it, piece by piece."""
+        for piece in self._pieces("Dump", admin_pb2.DumpRequest(volume=volume, path=path)):
             yield piece.data
-
-    def backup_snapshots(self, volume: str, *, create: Sequence[str] = (), delete: Sequence[str] = ()) -> dict[str, float]:
-        """Create and delete the snapshots of these backups. Returns the backups that have one, and its age in seconds."""
-        request = admin_pb2.BackupSnapshotsRequest(volume=volume, create=create, delete=delete)
-        return dict(self._call("BackupSnapshots", request, timeout_s=_LONG_S, reads=True).ages_s)
-
-    def run_backup(self, volume: str) -> str:
-        """Let the leader back up a volume; returns the backup as JSON."""
-        return str(self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_WHOLE_TREE_S).backup_json)
 
     def begin_load(self, name: str, header: bytes, store: str, *, adopt: bool) -> admin_pb2.LoadProgress:
         request = admin_pb2.BeginLoadRequest(name=name, header=header, store=store, adopt=adopt)

@@ -73,7 +73,7 @@ def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | No
 def environment(config: ServerConfig) -> dict[str, str]:
     """The environment of a `keelfs` command: the server's own, which has the stores' credentials, and how to connect to the
     server."""
-    variables = dict(os.environ)
+    variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
     if config.tls is not None:
         for name, file in (("CA", config.tls.ca), ("CERT", config.tls.cert), ("KEY", config.tls.key)):
             variables[f"KEELFS_TLS_{name}"] = os.path.abspath(file)

@@ -64,7 +64,8 @@ class ServerConfig:
     changelog_bytes: int = 1 << 30  # of records on disk, about; 0 = there are none
     changelog_keep_s: float = 7 * 86400.0  # older records go earlier; 0 = only the size counts
     log_retain_bytes: int = 128 << 20  # of entries that the state holds and a node that was away may lack
-    backup_command: tuple[str, ...] = ()  # backs up the volume whose URL is added, and writes JSON
+    rehearsal_interval_s: float = 86400.0  # between two rehearsals of a restore; 0 = none
+    rehearsal_command: tuple[str, ...] = ()  # rehearses one for this Raft group; its admin address is added
     copy_command: tuple[str, ...] = ()  # fills a mirror's own store, while this node leads; its admin address is added
     dashboard_command: tuple[str, ...] = ()  # answers browsers on the admin port; its address and a socket are added
     buckets: Buckets | None = None  # for volumes with presigned URLs

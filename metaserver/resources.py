@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.activity.totals import Totals
+from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.distances import Restart
@@ -39,12 +40,24 @@ class ServerResources:
     proxied_leader: Callable[[], str] = lambda: ""  # the leader's client address, if the other nodes may serve as proxies
     members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
     cluster_id: Callable[[], str] = lambda: ""
-    last_record: Callable[[], int] = lambda: 0  # the index of the changelog's newest record
-    position: Callable[[], int] = lambda: 0  # the same index, requested for a waiting mirror
+    changelog: Changelog | None = None
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
     totals: Totals = field(default_factory=Totals)
     stalls: Stalls = field(default_factory=Stalls)
     restart: Restart = field(default_factory=Restart)
+
+    def last_record(self) -> int:
+        """The index of the changelog's newest record."""
+        return self.changelog.last.index if self.changelog is not None else 0
+
+    def position(self) -> int:
+        """The same index, for a mirror that waits for it."""
+        return self.changelog.hurry() if self.changelog is not None else 0
+
+    def own_admin(self) -> str:
+        """The admin address of this node."""
+        node = self.replicator.identity.node_id
+        return next((member.admin for member in self.members() if member.incarnation == node), self.config.admin)
 
     def admins(self) -> str:
         """The nodes' admin addresses for other clusters, comma-separated."""

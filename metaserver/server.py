@@ -250,8 +250,7 @@ class Server:
             proxied_leader=self._proxied_leader,
             members=self._members,
             cluster_id=lambda: self.cluster_id,
-            last_record=lambda: self._changelog.last.index if self._changelog is not None else 0,
-            position=lambda: self._changelog.hurry() if self._changelog is not None else 0,
+            changelog=self._changelog,
             syncs=lambda: Durations(self._replicator.counters.counts[:], self._replicator.counters.seconds),
         )
 

@@ -6,14 +6,13 @@ inline_bytes     slices up to this size are kept in the metadata
 capacity_bytes   limit of the volume, 0 = none
 capacity_inodes  the same for inodes; 0 = as capacity_bytes implies
 acl              whether POSIX ACLs are in force
-backup_interval_s, backup_count   how often the metadata is saved to the store (0 = never), and how many of these are kept
+backup_interval_s, backup_count   how often the volume gets an earlier backup (0 = never), and how many of these are kept
 trash_days       for how many days what is removed can be had back, 0 = not at all
 durability       the mount option that applies to all mounts: dirsync or sync; with async each mount chooses
 data_access      direct: mounts have keys of the store; presigned: they get URLs from the leader
 compression, encryption   of objects (core/data/encoding.py). Both are absent if the volume never had any
 sources          prefixes of buckets whose objects may be read in place (core/data/sources.py); absent if there are none
 
-backup_last_s and backup_error are noted with them: when the last backup was made, and why the last attempt failed.
 store_lost names who has adopted the store, if anyone has (data/store_watch.py).
 The server adds `uuid`, which nobody gives: it tells a volume from another that had the same name, store and slice numbers,
 when a cluster is made anew. Who caches a volume's data keeps it under this.

@@ -218,8 +218,7 @@ class Volume(_message.Message):
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     TRASH_BYTES_FIELD_NUMBER: _builtins.int
     TRASH_INODES_FIELD_NUMBER: _builtins.int
-    CAN_SNAPSHOT_FIELD_NUMBER: _builtins.int
-    HAS_BACKUP_SNAPSHOTS_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FIELD_NUMBER: _builtins.int
     OUTDATED_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     MOVES_FIELD_NUMBER: _builtins.int
@@ -239,9 +238,8 @@ class Volume(_message.Message):
     trash_bytes: _builtins.int
     trash_inodes: _builtins.int
     """removed, but not deleted yet; not part of bytes_used and inodes_used"""
-    can_snapshot: _builtins.bool
-    """BackupSnapshots works: the volume can be changed here"""
-    has_backup_snapshots: _builtins.bool
+    archive: _builtins.str
+    """the ID of the cluster's backups; empty if it makes none"""
     outdated: _builtins.bool
     """its group was restored, and its name leads to another group"""
     group: _builtins.int
@@ -271,8 +269,7 @@ class Volume(_message.Message):
         next_slice: _builtins.int = ...,
         trash_bytes: _builtins.int = ...,
         trash_inodes: _builtins.int = ...,
-        can_snapshot: _builtins.bool = ...,
-        has_backup_snapshots: _builtins.bool = ...,
+        archive: _builtins.str = ...,
         outdated: _builtins.bool = ...,
         group: _builtins.int = ...,
         moves: _builtins.int = ...,
@@ -280,7 +277,7 @@ class Volume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_used", b"bytes_used", "can_snapshot", b"can_snapshot", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "has_backup_snapshots", b"has_backup_snapshots", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -832,6 +829,7 @@ class StatusReply(_message.Message):
     CAS_TRUSTED_FIELD_NUMBER: _builtins.int
     SESSIONS_BY_CA_FIELD_NUMBER: _builtins.int
     REFUSALS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     BACKUPS_FIELD_NUMBER: _builtins.int
     MIRRORS_LAPSED_FIELD_NUMBER: _builtins.int
     DIRECTORIES_LEASED_FIELD_NUMBER: _builtins.int
@@ -919,9 +917,11 @@ class StatusReply(_message.Message):
         """by name: requests that this node has denied since it started"""
 
     @_builtins.property
-    def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeBackup]:
-        """none at a mirror, whose source makes them"""
+    def backup(self) -> Global___BackupStatus:
+        """these two only at the leader, and not at a mirror, whose source makes the backups"""
 
+    @_builtins.property
+    def backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeBackup]: ...
     @_builtins.property
     def mirrors_lapsed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """mirrors that are away or behind for too long, at the leader: deleted data is not kept for them"""
@@ -970,6 +970,7 @@ class StatusReply(_message.Message):
         cas_trusted: _abc.Iterable[_builtins.str] | None = ...,
         sessions_by_ca: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         refusals: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        backup: Global___BackupStatus | None = ...,
         backups: _abc.Iterable[Global___VolumeBackup] | None = ...,
         mirrors_lapsed: _abc.Iterable[_builtins.str] | None = ...,
         directories_leased: _builtins.int = ...,
@@ -981,9 +982,9 @@ class StatusReply(_message.Message):
         group: _builtins.int = ...,
         catalog_behind_ms: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1015,25 +1016,72 @@ class SetAsideFile(_message.Message):
 Global___SetAsideFile: _TypeAlias = SetAsideFile  # noqa: Y015
 
 @_typing.final
+class BackupStatus(_message.Message):
+    """of one Raft group"""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    KEY_ID_FIELD_NUMBER: _builtins.int
+    SINCE_S_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    REHEARSED_S_FIELD_NUMBER: _builtins.int
+    REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
+    REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
+    archive: _builtins.str
+    store: _builtins.str
+    key_id: _builtins.str
+    """all empty: it makes no backups"""
+    since_s: _builtins.int
+    """when they were set up"""
+    lag_ms: _builtins.int
+    """the age of the oldest change that the store lacks; at most that of the leadership"""
+    error: _builtins.str
+    """why the last attempt to write failed; empty = it did not"""
+    rehearsed_s: _builtins.int
+    """0 = never"""
+    rehearsal_error: _builtins.str
+    """what a restore would lack"""
+    rehearsal_warning: _builtins.str
+    """what was not checked, or may do harm later"""
+    def __init__(
+        self,
+        *,
+        archive: _builtins.str = ...,
+        store: _builtins.str = ...,
+        key_id: _builtins.str = ...,
+        since_s: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        error: _builtins.str = ...,
+        rehearsed_s: _builtins.int = ...,
+        rehearsal_error: _builtins.str = ...,
+        rehearsal_warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupStatus: _TypeAlias = BackupStatus  # noqa: Y015
+
+@_typing.final
 class VolumeBackup(_message.Message):
-    """of a volume's metadata, to its store"""
+    """the earlier backups of a volume"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
     INTERVAL_S_FIELD_NUMBER: _builtins.int
     LAST_S_FIELD_NUMBER: _builtins.int
-    AGE_S_FIELD_NUMBER: _builtins.int
-    LATE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     interval_s: _builtins.int
     """0: none are made automatically"""
     last_s: _builtins.int
-    age_s: _builtins.int
-    """the last one; 0 = there was none"""
-    late: _builtins.bool
-    """there should have been one since"""
+    """0 = there is none"""
     error: _builtins.str
     """why the last attempt failed; empty = it did not"""
     def __init__(
@@ -1042,13 +1090,11 @@ class VolumeBackup(_message.Message):
         volume: _builtins.str = ...,
         interval_s: _builtins.int = ...,
         last_s: _builtins.int = ...,
-        age_s: _builtins.int = ...,
-        late: _builtins.bool = ...,
         error: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_s", b"age_s", "error", b"error", "interval_s", b"interval_s", "last_s", b"last_s", "late", b"late", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "interval_s", b"interval_s", "last_s", b"last_s", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2386,141 +2432,250 @@ class DumpRequest(_message.Message):
 
     VOLUME_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
-    BACKUP_FIELD_NUMBER: _builtins.int
-    BASE_FIELD_NUMBER: _builtins.int
-    POSITION_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
     path: _builtins.bytes
     """below the volume's root; empty = all of it"""
-    backup: _builtins.str
-    """dump the snapshot of this backup instead of the present state, as Records"""
-    base: _builtins.str
-    """with `backup`: if possible, only the changes since this backup"""
-    position: _builtins.bytes
-    """with `base`: the last Records.position of that backup, if it is unfinished"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
         path: _builtins.bytes = ...,
-        backup: _builtins.str = ...,
-        base: _builtins.str = ...,
-        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "base", b"base", "path", b"path", "position", b"position", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DumpRequest: _TypeAlias = DumpRequest  # noqa: Y015
 
 @_typing.final
-class BackupSnapshotsRequest(_message.Message):
-    """Creates and deletes the snapshots of these backups, by the backups' names. Repeating it changes nothing."""
-
+class SetBackupsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    VOLUME_FIELD_NUMBER: _builtins.int
-    CREATE_FIELD_NUMBER: _builtins.int
-    DELETE_FIELD_NUMBER: _builtins.int
-    volume: _builtins.str
-    @_builtins.property
-    def create(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
-    @_builtins.property
-    def delete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    STORE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    UNLESS_SET_FIELD_NUMBER: _builtins.int
+    store: _builtins.str
+    """empty: turn backups off"""
+    secret: _builtins.bytes
+    """the recovery key"""
+    unless_set: _builtins.bool
+    """change nothing if they were set up or turned off before"""
     def __init__(
         self,
         *,
-        volume: _builtins.str = ...,
-        create: _abc.Iterable[_builtins.str] | None = ...,
-        delete: _abc.Iterable[_builtins.str] | None = ...,
+        store: _builtins.str = ...,
+        secret: _builtins.bytes = ...,
+        unless_set: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "delete", b"delete", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "store", b"store", "unless_set", b"unless_set"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BackupSnapshotsRequest: _TypeAlias = BackupSnapshotsRequest  # noqa: Y015
+Global___SetBackupsRequest: _TypeAlias = SetBackupsRequest  # noqa: Y015
 
 @_typing.final
-class BackupSnapshotsReply(_message.Message):
+class GetBackupsRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
-    @_typing.final
-    class AgesSEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.float
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.float = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    AGES_S_FIELD_NUMBER: _builtins.int
-    @_builtins.property
-    def ages_s(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]: ...
     def __init__(
         self,
-        *,
-        ages_s: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ages_s", b"ages_s"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BackupSnapshotsReply: _TypeAlias = BackupSnapshotsReply  # noqa: Y015
+Global___GetBackupsRequest: _TypeAlias = GetBackupsRequest  # noqa: Y015
+
+@_typing.final
+class BackupSettings(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_SET_FIELD_NUMBER: _builtins.int
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
+    is_set: _builtins.bool
+    """they were set up, or turned off"""
+    archive: _builtins.str
+    store: _builtins.str
+    secret: _builtins.bytes
+    @_builtins.property
+    def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """of SetBackups: the Raft groups that have not confirmed the change"""
+
+    def __init__(
+        self,
+        *,
+        is_set: _builtins.bool = ...,
+        archive: _builtins.str = ...,
+        store: _builtins.str = ...,
+        secret: _builtins.bytes = ...,
+        groups_behind: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSettings: _TypeAlias = BackupSettings  # noqa: Y015
 
 @_typing.final
 class RunBackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_FIELD_NUMBER: _builtins.int
+    WHOLE_LOG_FIELD_NUMBER: _builtins.int
     volume: _builtins.str
+    whole_log: _builtins.bool
+    """without a volume: also the entries that an idle cluster logs, which change no file"""
     def __init__(
         self,
         *,
         volume: _builtins.str = ...,
+        whole_log: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["volume", b"volume", "whole_log", b"whole_log"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RunBackupRequest: _TypeAlias = RunBackupRequest  # noqa: Y015
 
 @_typing.final
-class RunBackupReply(_message.Message):
+class Backup(_message.Message):
+    """A backup of a volume. The archive has these, too."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
-    BACKUP_JSON_FIELD_NUMBER: _builtins.int
-    backup_json: _builtins.str
+    VOLUME_FIELD_NUMBER: _builtins.int
+    UUID_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CREATED_S_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    ENDS_TIMELINE_FIELD_NUMBER: _builtins.int
+    volume: _builtins.str
+    uuid: _builtins.str
+    group: _builtins.int
+    store: _builtins.str
+    name: _builtins.str
+    """from here on only in an earlier backup"""
+    created_s: _builtins.int
+    files: _builtins.int
+    bytes: _builtins.int
+    ends_timeline: _builtins.bool
+    """the last state before the cluster went back in time; it has no counts"""
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """of the objects that the volume owns"""
+
     def __init__(
         self,
         *,
-        backup_json: _builtins.str = ...,
+        volume: _builtins.str = ...,
+        uuid: _builtins.str = ...,
+        group: _builtins.int = ...,
+        store: _builtins.str = ...,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        created_s: _builtins.int = ...,
+        files: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        ends_timeline: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_json", b"backup_json"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "created_s", b"created_s", "ends_timeline", b"ends_timeline", "files", b"files", "group", b"group", "name", b"name", "prefixes", b"prefixes", "store", b"store", "uuid", b"uuid", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RunBackupReply: _TypeAlias = RunBackupReply  # noqa: Y015
+Global___Backup: _TypeAlias = Backup  # noqa: Y015
+
+@_typing.final
+class DeleteBackupReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteBackupReply: _TypeAlias = DeleteBackupReply  # noqa: Y015
+
+@_typing.final
+class KeptForBackupsReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SLICES_BELOW_FIELD_NUMBER: _builtins.int
+    slices_below: _builtins.int
+    def __init__(
+        self,
+        *,
+        slices_below: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slices_below", b"slices_below"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptForBackupsReply: _TypeAlias = KeptForBackupsReply  # noqa: Y015
+
+@_typing.final
+class NoteRehearsalRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ARCHIVE_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    archive: _builtins.str
+    error: _builtins.str
+    warning: _builtins.str
+    def __init__(
+        self,
+        *,
+        archive: _builtins.str = ...,
+        error: _builtins.str = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteRehearsalRequest: _TypeAlias = NoteRehearsalRequest  # noqa: Y015
+
+@_typing.final
+class NoteRehearsalReply(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NoteRehearsalReply: _TypeAlias = NoteRehearsalReply  # noqa: Y015
 
 @_typing.final
 class DumpPiece(_message.Message):

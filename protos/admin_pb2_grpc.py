@@ -200,20 +200,40 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStepReply.FromString,
                 _registered_method=True)
-        self.Dump = channel.unary_stream(
-                '/keelfs.admin.v1.Admin/Dump',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
+        self.SetBackups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/SetBackups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+                _registered_method=True)
+        self.GetBackups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/GetBackups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
                 _registered_method=True)
         self.RunBackup = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/RunBackup',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.Backup.FromString,
                 _registered_method=True)
-        self.BackupSnapshots = channel.unary_unary(
-                '/keelfs.admin.v1.Admin/BackupSnapshots',
-                request_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.SerializeToString,
-                response_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.FromString,
+        self.DeleteBackup = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/DeleteBackup',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.Backup.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.FromString,
+                _registered_method=True)
+        self.KeptForBackups = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/KeptForBackups',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
+                _registered_method=True)
+        self.NoteRehearsal = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/NoteRehearsal',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalReply.FromString,
+                _registered_method=True)
+        self.Dump = channel.unary_stream(
+                '/keelfs.admin.v1.Admin/Dump',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
                 _registered_method=True)
         self.BeginLoad = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/BeginLoad',
@@ -498,23 +518,48 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Dump(self, request, context):
+    def SetBackups(self, request, context):
         """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
+        Backups: docs/internals/backups.md
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetBackups(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RunBackup(self, request, context):
-        """the leader writes a dump to the volume's store
+        """without a volume: only wait until the store has all changes
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def BackupSnapshots(self, request, context):
-        """they keep the data of backups
+    def DeleteBackup(self, request, context):
+        """by `uuid` and `name`; with `volume` if the cluster has it
         """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def KeptForBackups(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def NoteRehearsal(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Dump(self, request, context):
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -594,7 +639,7 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SaveImage(self, request, context):
-        """a backup, from any node
+        """for a mirror or fsck, from any node
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -775,20 +820,40 @@ def add_AdminServicer_to_server(servicer, server):
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.MoveStepRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.MoveStepReply.SerializeToString,
             ),
-            'Dump': grpc.unary_stream_rpc_method_handler(
-                    servicer.Dump,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.SerializeToString,
+            'SetBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetBackups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.SerializeToString,
+            ),
+            'GetBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetBackups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSettings.SerializeToString,
             ),
             'RunBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RunBackup,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.RunBackupReply.SerializeToString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.Backup.SerializeToString,
             ),
-            'BackupSnapshots': grpc.unary_unary_rpc_method_handler(
-                    servicer.BackupSnapshots,
-                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.FromString,
-                    response_serializer=keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.SerializeToString,
+            'DeleteBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteBackup,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.Backup.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.SerializeToString,
+            ),
+            'KeptForBackups': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeptForBackups,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.SerializeToString,
+            ),
+            'NoteRehearsal': grpc.unary_unary_rpc_method_handler(
+                    servicer.NoteRehearsal,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.NoteRehearsalReply.SerializeToString,
+            ),
+            'Dump': grpc.unary_stream_rpc_method_handler(
+                    servicer.Dump,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.DumpRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.DumpPiece.SerializeToString,
             ),
             'BeginLoad': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginLoad,
@@ -1758,7 +1823,7 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def Dump(request,
+    def SetBackups(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1768,12 +1833,39 @@ class Admin:
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_stream(
+        return grpc.experimental.unary_unary(
             request,
             target,
-            '/keelfs.admin.v1.Admin/Dump',
-            keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
+            '/keelfs.admin.v1.Admin/SetBackups',
+            keelfs_dot_protos_dot_admin__pb2.SetBackupsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/GetBackups',
+            keelfs_dot_protos_dot_admin__pb2.GetBackupsRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.BackupSettings.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1800,7 +1892,7 @@ class Admin:
             target,
             '/keelfs.admin.v1.Admin/RunBackup',
             keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.RunBackupReply.FromString,
+            keelfs_dot_protos_dot_admin__pb2.Backup.FromString,
             options,
             channel_credentials,
             insecure,
@@ -1812,7 +1904,7 @@ class Admin:
             _registered_method=True)
 
     @staticmethod
-    def BackupSnapshots(request,
+    def DeleteBackup(request,
             target,
             options=(),
             channel_credentials=None,
@@ -1825,9 +1917,90 @@ class Admin:
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/keelfs.admin.v1.Admin/BackupSnapshots',
-            keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsRequest.SerializeToString,
-            keelfs_dot_protos_dot_admin__pb2.BackupSnapshotsReply.FromString,
+            '/keelfs.admin.v1.Admin/DeleteBackup',
+            keelfs_dot_protos_dot_admin__pb2.Backup.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DeleteBackupReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeptForBackups(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/KeptForBackups',
+            keelfs_dot_protos_dot_admin__pb2.RunBackupRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.KeptForBackupsReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def NoteRehearsal(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/NoteRehearsal',
+            keelfs_dot_protos_dot_admin__pb2.NoteRehearsalRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.NoteRehearsalReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Dump(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Dump',
+            keelfs_dot_protos_dot_admin__pb2.DumpRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.DumpPiece.FromString,
             options,
             channel_credentials,
             insecure,

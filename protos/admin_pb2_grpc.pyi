@@ -83,12 +83,18 @@ class AdminStub:
     """
     MoveStep: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]
     """for the source's leader"""
+    SetBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.BackupSettings]
+    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
+    Backups: docs/internals/backups.md
+    """
+    GetBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBackupsRequest, _admin_pb2.BackupSettings]
+    RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.Backup]
+    """without a volume: only wait until the store has all changes"""
+    DeleteBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]
+    """by `uuid` and `name`; with `volume` if the cluster has it"""
+    KeptForBackups: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]
+    NoteRehearsal: _grpc.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]
     Dump: _grpc.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]
-    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
-    RunBackup: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]
-    """the leader writes a dump to the volume's store"""
-    BackupSnapshots: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BackupSnapshotsRequest, _admin_pb2.BackupSnapshotsReply]
-    """they keep the data of backups"""
     BeginLoad: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]
     """the same dump again: where it is to go on"""
     LoadNodes: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]
@@ -110,7 +116,7 @@ class AdminStub:
     """logs a marker: every node digests a range of keys at that index"""
     Digest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]
     SaveImage: _grpc.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]
-    """a backup, from any node"""
+    """for a mirror or fsck, from any node"""
     Repair: _grpc.UnaryUnaryMultiCallable[_raft_pb2.Repair, _admin_pb2.RepairReply]
     """what `keelfs fsck --repair` found; ESTALE: the state has moved on"""
 
@@ -168,12 +174,18 @@ class AdminAsyncStub(AdminStub):
     """
     MoveStep: _aio.UnaryUnaryMultiCallable[_admin_pb2.MoveStepRequest, _admin_pb2.MoveStepReply]  # type: ignore[assignment]
     """for the source's leader"""
+    SetBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetBackupsRequest, _admin_pb2.BackupSettings]  # type: ignore[assignment]
+    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
+    Backups: docs/internals/backups.md
+    """
+    GetBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBackupsRequest, _admin_pb2.BackupSettings]  # type: ignore[assignment]
+    RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.Backup]  # type: ignore[assignment]
+    """without a volume: only wait until the store has all changes"""
+    DeleteBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.Backup, _admin_pb2.DeleteBackupReply]  # type: ignore[assignment]
+    """by `uuid` and `name`; with `volume` if the cluster has it"""
+    KeptForBackups: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.KeptForBackupsReply]  # type: ignore[assignment]
+    NoteRehearsal: _aio.UnaryUnaryMultiCallable[_admin_pb2.NoteRehearsalRequest, _admin_pb2.NoteRehearsalReply]  # type: ignore[assignment]
     Dump: _aio.UnaryStreamMultiCallable[_admin_pb2.DumpRequest, _admin_pb2.DumpPiece]  # type: ignore[assignment]
-    """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
-    RunBackup: _aio.UnaryUnaryMultiCallable[_admin_pb2.RunBackupRequest, _admin_pb2.RunBackupReply]  # type: ignore[assignment]
-    """the leader writes a dump to the volume's store"""
-    BackupSnapshots: _aio.UnaryUnaryMultiCallable[_admin_pb2.BackupSnapshotsRequest, _admin_pb2.BackupSnapshotsReply]  # type: ignore[assignment]
-    """they keep the data of backups"""
     BeginLoad: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginLoadRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
     """the same dump again: where it is to go on"""
     LoadNodes: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadNodesRequest, _admin_pb2.LoadProgress]  # type: ignore[assignment]
@@ -195,7 +207,7 @@ class AdminAsyncStub(AdminStub):
     """logs a marker: every node digests a range of keys at that index"""
     Digest: _aio.UnaryUnaryMultiCallable[_admin_pb2.DigestRequest, _admin_pb2.DigestReply]  # type: ignore[assignment]
     SaveImage: _aio.UnaryStreamMultiCallable[_admin_pb2.SaveImageRequest, _admin_pb2.ImagePiece]  # type: ignore[assignment]
-    """a backup, from any node"""
+    """for a mirror or fsck, from any node"""
     Repair: _aio.UnaryUnaryMultiCallable[_raft_pb2.Repair, _admin_pb2.RepairReply]  # type: ignore[assignment]
     """what `keelfs fsck --repair` found; ESTALE: the state has moved on"""
 
@@ -450,28 +462,58 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         """for the source's leader"""
 
     @_abc_1.abstractmethod
-    def Dump(
+    def SetBackups(
         self,
-        request: _admin_pb2.DumpRequest,
+        request: _admin_pb2.SetBackupsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_admin_pb2.DumpPiece], _abc.AsyncIterator[_admin_pb2.DumpPiece]]:
-        """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads."""
+    ) -> _typing.Union[_admin_pb2.BackupSettings, _abc.Awaitable[_admin_pb2.BackupSettings]]:
+        """Dumps (protos/dump.proto, docs/operations/dumps.md). Any node dumps, the leader loads.
+        Backups: docs/internals/backups.md
+        """
+
+    @_abc_1.abstractmethod
+    def GetBackups(
+        self,
+        request: _admin_pb2.GetBackupsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.BackupSettings, _abc.Awaitable[_admin_pb2.BackupSettings]]: ...
 
     @_abc_1.abstractmethod
     def RunBackup(
         self,
         request: _admin_pb2.RunBackupRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RunBackupReply, _abc.Awaitable[_admin_pb2.RunBackupReply]]:
-        """the leader writes a dump to the volume's store"""
+    ) -> _typing.Union[_admin_pb2.Backup, _abc.Awaitable[_admin_pb2.Backup]]:
+        """without a volume: only wait until the store has all changes"""
 
     @_abc_1.abstractmethod
-    def BackupSnapshots(
+    def DeleteBackup(
         self,
-        request: _admin_pb2.BackupSnapshotsRequest,
+        request: _admin_pb2.Backup,
         context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.BackupSnapshotsReply, _abc.Awaitable[_admin_pb2.BackupSnapshotsReply]]:
-        """they keep the data of backups"""
+    ) -> _typing.Union[_admin_pb2.DeleteBackupReply, _abc.Awaitable[_admin_pb2.DeleteBackupReply]]:
+        """by `uuid` and `name`; with `volume` if the cluster has it"""
+
+    @_abc_1.abstractmethod
+    def KeptForBackups(
+        self,
+        request: _admin_pb2.RunBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.KeptForBackupsReply, _abc.Awaitable[_admin_pb2.KeptForBackupsReply]]: ...
+
+    @_abc_1.abstractmethod
+    def NoteRehearsal(
+        self,
+        request: _admin_pb2.NoteRehearsalRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.NoteRehearsalReply, _abc.Awaitable[_admin_pb2.NoteRehearsalReply]]: ...
+
+    @_abc_1.abstractmethod
+    def Dump(
+        self,
+        request: _admin_pb2.DumpRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_admin_pb2.DumpPiece], _abc.AsyncIterator[_admin_pb2.DumpPiece]]: ...
 
     @_abc_1.abstractmethod
     def BeginLoad(
@@ -565,7 +607,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.SaveImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_admin_pb2.ImagePiece], _abc.AsyncIterator[_admin_pb2.ImagePiece]]:
-        """a backup, from any node"""
+        """for a mirror or fsck, from any node"""
 
     @_abc_1.abstractmethod
     def Repair(

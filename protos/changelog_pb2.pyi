@@ -259,6 +259,126 @@ class Batch(_message.Message):
 Global___Batch: _TypeAlias = Batch  # noqa: Y015
 
 @_typing.final
+class ArchivedSegment(_message.Message):
+    """The objects of a cluster's backups: metaserver/backup/archive.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BATCHES_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    NEXT_SLICE_FIELD_NUMBER: _builtins.int
+    digest: _builtins.bytes
+    """of the last record"""
+    next_slice: _builtins.int
+    """the state's counter, then or later"""
+    @_builtins.property
+    def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Batch]: ...
+    def __init__(
+        self,
+        *,
+        batches: _abc.Iterable[Global___Batch] | None = ...,
+        digest: _builtins.bytes = ...,
+        next_slice: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "digest", b"digest", "next_slice", b"next_slice"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivedSegment: _TypeAlias = ArchivedSegment  # noqa: Y015
+
+@_typing.final
+class ArchivedBase(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: _builtins.int
+    NEXT_SLICE_FIELD_NUMBER: _builtins.int
+    CREATED_NS_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    STATE_BYTES_FIELD_NUMBER: _builtins.int
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    ADMINS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
+    digest: _builtins.bytes
+    next_slice: _builtins.int
+    created_ns: _builtins.int
+    parts: _builtins.int
+    stored_bytes: _builtins.int
+    state_bytes: _builtins.int
+    cluster_id: _builtins.str
+    admins: _builtins.str
+    """of the Raft cluster that wrote it"""
+    epoch: _builtins.int
+    """its number of promotions"""
+    @_builtins.property
+    def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the timelines before this one, also those that were deleted since"""
+
+    def __init__(
+        self,
+        *,
+        digest: _builtins.bytes = ...,
+        next_slice: _builtins.int = ...,
+        created_ns: _builtins.int = ...,
+        parts: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
+        state_bytes: _builtins.int = ...,
+        cluster_id: _builtins.str = ...,
+        admins: _builtins.str = ...,
+        epoch: _builtins.int = ...,
+        replaced: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "epoch", b"epoch", "next_slice", b"next_slice", "parts", b"parts", "replaced", b"replaced", "state_bytes", b"state_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivedBase: _TypeAlias = ArchivedBase  # noqa: Y015
+
+@_typing.final
+class ArchivedPart(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHUNKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        chunks: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunks", b"chunks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivedPart: _TypeAlias = ArchivedPart  # noqa: Y015
+
+@_typing.final
+class ArchiveNote(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TEXT_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
+    def __init__(
+        self,
+        *,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchiveNote: _TypeAlias = ArchiveNote  # noqa: Y015
+
+@_typing.final
 class WatchRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

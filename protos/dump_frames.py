@@ -21,8 +21,6 @@ from keelfs.base.errors import FormatError
 
 MAGIC: Final = b"KEELDUMP"
 VERSION: Final = 1
-#: The version of a file whose batches are Records.
-OF_RECORDS: Final = 2
 HEADER: Final = 1
 BATCH: Final = 2
 END: Final = 3
@@ -52,8 +50,8 @@ class FrameWriter:
     def __init__(self) -> None:
         self._crc = 0
 
-    def start(self, version: int = VERSION) -> bytes:
-        return _START.pack(MAGIC, version)
+    def start(self) -> bytes:
+        return _START.pack(MAGIC, VERSION)
 
     def frame(self, kind: int, message: bytes) -> bytes:
         """Raises ValueError for a message that no reader would take."""
@@ -64,20 +62,17 @@ class FrameWriter:
         return _HEAD.pack(kind, len(body), self._crc) + body
 
 
-def frames(read: Callable[[int], bytes], known: int = VERSION, *, has_end: bool = True) -> Iterator[Frame]:
-    """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Without `has_end`, the file may end
-    after any frame. Raises DumpDamaged."""
+def frames(read: Callable[[int], bytes]) -> Iterator[Frame]:
+    """Every frame, the END last. `read(n)` gives n bytes, fewer only at the end. Raises DumpDamaged."""
     start = read(_START.size)
     if len(start) < _START.size or not start.startswith(MAGIC):
         raise DumpDamaged("it is no dump of a KeelFS volume")
     version = _START.unpack(start)[1]
-    if version != known:
-        raise DumpDamaged(f"it has version {version}, and this program knows {known}")
+    if version != VERSION:
+        raise DumpDamaged(f"it has version {version}, and this program knows {VERSION}")
     at, crc, kind = _START.size, 0, 0
     while kind != END:
         head = read(_HEAD.size)
-        if not head and not has_end:
-            return
         if len(head) < _HEAD.size:
             raise DumpDamaged(f"it was cut: it ends at byte {at + len(head)}, in the middle")
         before, (kind, length, wanted) = kind, _HEAD.unpack(head)

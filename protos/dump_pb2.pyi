@@ -36,9 +36,6 @@ class Header(_message.Message):
     NODES_MAX_FIELD_NUMBER: _builtins.int
     ORIGINS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
-    BASE_FIELD_NUMBER: _builtins.int
-    ROOT_FIELD_NUMBER: _builtins.int
-    POSITION_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """of this dump and no other"""
     volume: _builtins.str
@@ -56,12 +53,6 @@ class Header(_message.Message):
     """there are no more than these"""
     release: _builtins.str
     """of the program that wrote it, for people"""
-    base: _builtins.str
-    """with Records: the backup that they change; empty = this is a full backup"""
-    root: _builtins.int
-    """with Records: the inode of the volume's root"""
-    position: _builtins.bytes
-    """with `base`: that backup is unfinished, and its records from here on come first"""
     @_builtins.property
     def origins(self) -> _containers.RepeatedCompositeFieldContainer[Global___Origin]:
         """where the objects of slices are, by the upper 16 bits of a slice's number"""
@@ -79,13 +70,10 @@ class Header(_message.Message):
         nodes_max: _builtins.int = ...,
         origins: _abc.Iterable[Global___Origin] | None = ...,
         release: _builtins.str = ...,
-        base: _builtins.str = ...,
-        root: _builtins.int = ...,
-        position: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base", b"base", "cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "position", b"position", "release", b"release", "root", b"root", "settings_json", b"settings_json", "volume", b"volume"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "id", b"id", "index", b"index", "nodes_max", b"nodes_max", "now_ns", b"now_ns", "origins", b"origins", "path", b"path", "release", b"release", "settings_json", b"settings_json", "volume", b"volume"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -434,62 +422,6 @@ class Digests(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Digests: _TypeAlias = Digests  # noqa: Y015
-
-@_typing.final
-class Records(_message.Message):
-    """What a backup with a snapshot has in place of a Batch: changes to keys of the state (docs/internals/keyspace.md), in order.
-    `position`: of a full backup, where its walk resumes after these records; empty if it cannot.
-    """
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    RECORDS_FIELD_NUMBER: _builtins.int
-    POSITION_FIELD_NUMBER: _builtins.int
-    position: _builtins.bytes
-    @_builtins.property
-    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
-    def __init__(
-        self,
-        *,
-        records: _abc.Iterable[Global___Record] | None = ...,
-        position: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position", "records", b"records"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Records: _TypeAlias = Records  # noqa: Y015
-
-@_typing.final
-class Record(_message.Message):
-    """Without `value`, deletes the key, or all keys with this prefix. An inode with an empty value is left out, with its entries."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    IS_PREFIX_FIELD_NUMBER: _builtins.int
-    key: _builtins.bytes
-    value: _builtins.bytes
-    is_prefix: _builtins.bool
-    def __init__(
-        self,
-        *,
-        key: _builtins.bytes = ...,
-        value: _builtins.bytes | None = ...,
-        is_prefix: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "is_prefix", b"is_prefix", "key", b"key", "value", b"value"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
-    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
-
-Global___Record: _TypeAlias = Record  # noqa: Y015
 
 @_typing.final
 class End(_message.Message):

@@ -8,7 +8,7 @@ from typing import Any, Final
 _OPTIONS: Final = {
     "COUNT": "backups count depth entries files inodes jobs limit nodes replicas sessions threads top",
     "DIR": "admin-secret cache certs data",
-    "DURATION": "attr-cache backup-check changelog-keep delay entry-cache grace interval retention than timeout ttl",
+    "DURATION": "attr-cache changelog-keep delay entry-cache grace interval retention than timeout ttl",
     "FILE": "ca cert key record report settings",
     "HOST:PORT": "admin advertise-client listen peer",
     "NAME": "backup client driver node operator profile to",

@@ -117,7 +117,7 @@ class Snapshots:
         for displaced in (b"", self.path) if name else ():
             for one in await self._list(displaced, name):
                 if one.backup:
-                    advice = "an administrator gets its files with `keelfs volume backup restore`"
+                    advice = "an administrator gets its files with `keelfs backup restore`"
                     raise FsError(errno.EPERM, f"{os.fsdecode(name)} is a backup's, and cannot be read or changed; {advice}")
                 if one.path == displaced:
                     return one

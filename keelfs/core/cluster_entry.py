@@ -1,4 +1,4 @@
-"""The operations about a whole cluster: its grants, format, Raft groups and mirrors. entry.py exports them with all others."""
+"""The operations about a whole cluster: its grants, format, backups, Raft groups and mirrors. entry.py exports them too."""
 
 from __future__ import annotations
 
@@ -40,6 +40,25 @@ class SkipNumbers:
 @value
 class RaiseFormat:
     format: int
+
+
+@value
+class SetBackups:
+    """The fields of BackupSettings (cluster/backups.py)."""
+
+    archive: str
+    store: str
+    secret: bytes = field(repr=False)
+    since_s: int
+
+
+@value
+class NoteRehearsal:
+    """A restore from this archive was rehearsed, with this result."""
+
+    archive: str
+    error: str
+    warning: str
 
 
 @value

@@ -19,8 +19,10 @@ from keelfs.core.cluster_entry import ForgetMirror as ForgetMirror
 from keelfs.core.cluster_entry import JoinCatalog as JoinCatalog
 from keelfs.core.cluster_entry import MirrorStore as MirrorStore
 from keelfs.core.cluster_entry import NoteMirror as NoteMirror
+from keelfs.core.cluster_entry import NoteRehearsal as NoteRehearsal
 from keelfs.core.cluster_entry import RaiseFormat as RaiseFormat
 from keelfs.core.cluster_entry import RevokeGrant as RevokeGrant
+from keelfs.core.cluster_entry import SetBackups as SetBackups
 from keelfs.core.cluster_entry import SetGroup as SetGroup
 from keelfs.core.cluster_entry import SetPlace as SetPlace
 from keelfs.core.cluster_entry import SkipNumbers as SkipNumbers
@@ -717,6 +719,8 @@ Op = (
     | RevokeGrant
     | RaiseFormat
     | SkipNumbers
+    | SetBackups
+    | NoteRehearsal
     | SetGroup
     | SetPlace
     | JoinCatalog

@@ -182,6 +182,8 @@ MIRROR: Final = b"Mmirror"  # the source of this mirror, and its progress (mirro
 EPOCH: Final = b"Mepoch"  # the cluster that this one has replaced (succession.py)
 FENCE: Final = b"Mfence"  # the cluster that has replaced this one
 OWN_GROUP: Final = b"Mgroup"  # the number of this Raft group, if the cluster has several (cluster/catalog.py)
+BACKUPS: Final = b"Mbackups"  # where the cluster's backups go, and their key (cluster/backups.py)
+REHEARSAL: Final = b"Mrehearsal"  # the result of the last rehearsal of a restore
 AHEAD: Final = b"Mahead"  # how far versions are ahead of the log, since a volume came from a group with higher ones
 
 MOVES: Final = MOVE + b"v"

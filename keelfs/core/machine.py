@@ -30,7 +30,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, entry, keys, quarantine, volumes
 from keelfs.core.access import grant_table
-from keelfs.core.cluster import catalog, claims, forks, formats, mirror, moves, succession
+from keelfs.core.cluster import backups, catalog, claims, forks, formats, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
@@ -161,6 +161,8 @@ OPS: Final[dict[type, Operation]] = {
     entry.ReceiveVolume: Operation(receive_volume.apply, volumes.stated, when_frozen=True),
     entry.RaiseNumbers: Operation(receive_volume.raise_numbers),
     entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
+    entry.SetBackups: Operation(backups.set_backups),
+    entry.NoteRehearsal: Operation(backups.note_rehearsal),
     entry.SetGroup: Operation(catalog.set_group),
     entry.SetPlace: Operation(catalog.set_place),
     entry.JoinCatalog: Operation(catalog.join),

@@ -24,8 +24,7 @@ _FIELDS: Final = {
     "inline_bytes": (4096, INLINE_MAX),
 }
 #: Fields that other parts use and that can be changed later. They are checked here, but not stored separately.
-_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000), "backup_last_s": (0, 2**40)}
-_TEXTS: Final = {"backup_error": 1000}
+_OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000)}
 
 
 def parse_settings(text: str) -> Settings:
@@ -38,10 +37,6 @@ def parse_settings(text: str) -> Settings:
         raise FsError(errno.EINVAL, f"settings_json: durability is one of {', '.join(DURABILITIES)}")
     for name, bounds in _OTHERS.items():
         _field(fields, name, *bounds)
-    for name, longest in _TEXTS.items():
-        value = fields.get(name, "")
-        if not isinstance(value, str) or len(value) > longest:
-            raise FsError(errno.EINVAL, f"settings_json: {name} is a text of at most {longest} characters")
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
     limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
     return Settings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])

@@ -28,8 +28,8 @@ RESTORE_INODES_MAX: Final = 100_000
 
 
 def _back_up(client: AdminClient, query: Fields, _: Fields) -> str:
-    made = json.loads(client.run_backup(query.text("volume")))
-    return f"Volume {made['volume']} is backed up as {made['name']} ({size_text(made['size'])})."
+    made = client.run_backup(query.text("volume"))
+    return f"Volume {made.volume} is backed up as {made.name}."
 
 
 def _transfer(client: AdminClient, query: Fields, _: Fields) -> str:
@@ -131,7 +131,7 @@ ACTIONS: Final = {
     "backup": Action(
         "Back up now",
         lambda query: f"Back up the metadata of volume {query.text('volume')}?",
-        "The leader writes the backup to the volume's store, and removes the oldest one if there are too many.",
+        "The leader keeps the present state as an earlier backup, and removes the oldest one if there are too many.",
         _back_up,
         lambda _: "/backups",
         (Role.OPERATOR,),

@@ -19,10 +19,10 @@ from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.activity.totals import OTHER
 from keelfs.metaserver.activity.usage import usage_of
+from keelfs.metaserver.admin import backup_admin
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.groups import referrals
-from keelfs.metaserver.replica import backup_state
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric
 
@@ -184,9 +184,9 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
             found |= {"bytes": usage.used.bytes, "inodes": usage.used.inodes, "trash": usage.trash.bytes}
         if settings.capacity_bytes:
             found["capacity"] = settings.capacity_bytes
-        if is_backed_up:
-            backup = backup_state.of_volume(volume, server.resources.time.clock_ns() // 10**9)
-            found |= {"late": backup.late, "failing": bool(backup.error)}
+        if is_backed_up and server.leader_state is not None:
+            backup = backup_admin.of_volume(server.leader_state, volume)
+            found["failing"] = bool(backup.error)
             if backup.last_s:
                 found["backup"] = backup.last_s
     except (FsError, CorruptState, ValueError, TypeError, AttributeError):
@@ -231,7 +231,6 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
         _of_volume(
             "keelfs_backup_last_success_timestamp_seconds", "When a volume's metadata was last backed up.", "backup", min
         ),
-        _of_volume("keelfs_backup_late", "1 if a backup is overdue.", "late", max),
         _of_volume("keelfs_backup_failing", "1 if the last attempt at a backup failed.", "failing", max),
         _of_volume("keelfs_snapshots", "Snapshots of a volume, without those of backups.", "snapshots", sum),
         _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),

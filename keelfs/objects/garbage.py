@@ -72,10 +72,11 @@ class Needed(NamedTuple):
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
+    kept_below: int = 0  # listed backups may need the slices below this number; if any, also all adopted ones
 
     def kind(self, slice_id: int) -> Kind:
         slice_id |= self.origin << ORIGIN_SHIFT
-        if slice_id in self.used:
+        if slice_id in self.used or slice_id < self.kept_below or (self.origin and self.kept_below):
             return Kind.LIVE
         if slice_id in self.doomed:
             return Kind.QUEUED

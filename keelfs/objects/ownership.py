@@ -19,6 +19,7 @@ instead, until the mirror is promoted (keelfs/admin/stores/mirror_store.py).
 from __future__ import annotations
 
 import json
+import re
 import secrets
 from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple
@@ -42,7 +43,7 @@ class OwnerId(NamedTuple):
 class Owner:
     """The record. `name`: of the volume, for messages; `admins`: the cluster's admin addresses, comma-separated; `host`: the
     machine that wrote the record, because a loopback address is valid only there; `next_slice`: the cluster's counter
-    at that time."""
+    at that time; `archive`: the ID of the cluster's backups, which need the objects also after the cluster is lost."""
 
     cluster: str
     volume: str
@@ -51,6 +52,7 @@ class Owner:
     host: str = ""
     since_s: int = 0
     next_slice: int = 0
+    archive: str = ""
 
     def has_id(self, owner_id: OwnerId) -> bool:
         return self.volume == owner_id.volume and (not owner_id.cluster or self.cluster == owner_id.cluster)
@@ -83,7 +85,8 @@ def read(store: ObjectStore, prefix: str) -> Owner | None:
         found = json.loads(bytes(raw))
         cluster, volume, name, admins, host = (str(found[field]) for field in ("cluster", "volume", "name", "admins", "host"))
         next_slice = min(max(int(found.get("next_slice", 0)), 0), 1 << ORIGIN_SHIFT)
-        return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice)
+        archive = found["archive"] if re.fullmatch("[0-9a-f]{16}", str(found.get("archive"))) else ""
+        return Owner(cluster, volume, name, admins, host, int(found["since_s"]), next_slice, archive)
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         message = f"{record_key(prefix)} in {store.url} cannot be read, so the owner of the objects is unknown: {error}"
         raise ObjectStoreError(message, transient=False) from error

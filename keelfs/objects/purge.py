@@ -1,7 +1,6 @@
 """Removes the objects of a destroyed volume. Its metadata must be gone already: this does not check whether it needs an object.
 
-Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py). Adopted
-objects stay while the lost volume has backups: whoever destroys a restored volume may want to restore another backup.
+Objects shared with other volumes stay, and so do those that never belonged to this volume (sharing.py).
 """
 
 from __future__ import annotations
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import Keys, ObjectStore
 
 _BATCH: Final = 1000
-#: Backups are removed as well, because they refer to the removed objects (keelfs/admin/backup/backups.py).
-_BACKUPS: Final = "_backups"
 
 
 def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
@@ -33,10 +30,7 @@ def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentia
             if not origin.owned and uuid:
                 sharing.withdraw(store, origin.prefix, uuid)
         for prefix in objects.owned():
-            if prefix != objects.prefix and sharing.is_borrowed(store, prefix, sharing.BACKUPS):
-                continue
-            sharing.withdraw(store, prefix, sharing.BACKUPS)
-            keys = iter([*_deletable(store, prefix), *(info.key for info in store.list(f"{_BACKUPS}/{prefix}/"))])
+            keys = iter(_deletable(store, prefix))
             while batch := list(islice(keys, _BATCH)):
                 store.delete(batch)
                 removed += len(batch)

@@ -9,8 +9,8 @@ While a note exists, slices up to that number below the prefix are not deleted: 
 never deletes them. The note is removed when the borrower is destroyed. Objects that the owner has released meanwhile are then
 garbage (`keelfs gc`).
 
-The backups of a lost volume have no snapshots any more. When a volume adopts the objects, they become the borrower BACKUPS,
-together with the backups of earlier adopters.
+The backups of a lost cluster have no snapshots any more. So whoever takes over its objects leaves such a note for them, under
+the ID of their archive. The note is removed with the archive.
 
 Errors of the store are passed on: a volume that cannot read the notes must not delete anything.
 """
@@ -27,14 +27,15 @@ if TYPE_CHECKING:
 
 FOLDER: Final = "shared"
 OWNER: Final = "owner"  # the only object there that is not such a note (ownership.py)
-BACKUPS: Final = "0"
 EVERY_SLICE: Final = (1 << 48) - 1
 _NOTE: Final = re.compile(r".*/shared/([0-9a-f]+)_([0-9]{1,20})")
 
 
 def declare(store: ObjectStore, prefix: str, borrower: str, last: int) -> None:
     """Mark the slices up to `last` as shared. Repeating it is harmless."""
-    store.put(f"{prefix}/{FOLDER}/{borrower}_{last}", [b"needed by a volume that was loaded from a dump\n"])
+    store.put(
+        f"{prefix}/{FOLDER}/{borrower}_{last}", [b"needed by a copy of the volume, or by the backups of a lost cluster\n"]
+    )
 
 
 def withdraw(store: ObjectStore, prefix: str, borrower: str) -> None:

@@ -51,11 +51,10 @@ def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[st
     urls = (settings.store_url, settings.mirror_store, settings.previous_store)
     stores = [Bucket.of(url) for url in urls if url and not is_local(url)]
     return tuple(
-        f"{store.prefix}{folder}{prefix}/"
+        f"{store.prefix}{prefix}/"
         for store in stores
         if store.bucket == bucket
-        for _, prefix in settings.objects(volume).prefixes()
-        for folder in ("", "_backups/")
+        for prefix in ("_backups", *[prefix for _, prefix in settings.objects(volume).prefixes()])
     )
 
 

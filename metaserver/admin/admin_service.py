@@ -26,7 +26,6 @@ from keelfs.core.ops.repair import require_sane
 from keelfs.core.tree import trash
 from keelfs.metaserver import buckets
 from keelfs.metaserver.admin import (
-    backup_snapshots,
     inode_info,
     junction_admin,
     recent_trash,
@@ -35,6 +34,7 @@ from keelfs.metaserver.admin import (
     summaries,
     trash_admin,
 )
+from keelfs.metaserver.admin.backup_admin import BackupAdmin
 from keelfs.metaserver.admin.base_service import answering, streaming
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
@@ -70,7 +70,7 @@ async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> i
     return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP), by=by), volume.name).count
 
 
-class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
+class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServicer):
     """Implements protos/admin.proto."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
@@ -127,16 +127,15 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
             self._require_unused(volume, len(attached))
         if request.check_only:
             return admin_pb2.DestroyVolumeReply()
-        inodes = await _destroy_step(
-            leader_state, volume, call.identity
-        )  # marks the volume, so that no client can attach any more
-        removed = inodes
-        for session in attached:
-            await leader_state.sessions.close(session, expired=True)
-        while inodes:
-            inodes = await _destroy_step(leader_state, volume, call.identity)
-            removed += inodes
-        slices = await self._forget_slices(leader_state, volume)
+        async with leader_state.volume_backups.destroying(volume):
+            # The first step marks the volume, so that no client can attach any more.
+            removed = inodes = await _destroy_step(leader_state, volume, call.identity)
+            for session in [session for session in leader_state.sessions if session.volume == volume.id]:
+                await leader_state.sessions.close(session, expired=True)
+            while inodes:
+                inodes = await _destroy_step(leader_state, volume, call.identity)
+                removed += inodes
+            slices = await self._forget_slices(leader_state, volume)
         await leader_state.catalog.settle(volume.name)
         _log.info("volume destroyed", volume=volume.name, inodes=removed, slices=slices)
         return admin_pb2.DestroyVolumeReply(inodes=removed, slices=slices)
@@ -152,8 +151,7 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         if _leaves_store(volume.settings_json, request.settings_json):
             # Otherwise a returning mount's truncation would be applied, and the data that it wrote afterwards refused.
             await leader_state.sessions.close_dormant(volume.id)
-        keeps_leases = _concerns_only_backups(request.settings_json)
-        async with contextlib.nullcontext() if keeps_leases else leader_state.leasing.suspended(volume.id):
+        async with leader_state.leasing.suspended(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
             _require(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
@@ -291,24 +289,6 @@ class AdminService(MoveAdmin, GrantAdmin, admin_pb2_grpc.AdminServicer):
         async with contextlib.aclosing(dump) as pieces:  # ends the process as soon as the caller leaves
             async for piece in pieces:
                 yield piece
-
-    @answering
-    async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.RunBackupReply:
-        self._leader_state()
-        await self._reported(request.volume)
-        return admin_pb2.RunBackupReply(backup_json=await self._dumps.back_up(self._find(request.volume).name))
-
-    @answering
-    async def BackupSnapshots(self, request: admin_pb2.BackupSnapshotsRequest, call: Call) -> admin_pb2.BackupSnapshotsReply:
-        leader_state = self._leader_state()
-        await self._current()
-        volume = self._find(request.volume)
-        for name in request.create:
-            await backup_snapshots.create(leader_state, volume, name, call.identity)
-        for name in request.delete:
-            await backup_snapshots.delete(self._txn, leader_state, volume, name, call.identity)
-        ages_s = await backup_snapshots.ages_s(self._txn, volume, self._resources.time.steady_ns())
-        return admin_pb2.BackupSnapshotsReply(ages_s=ages_s)
 
     @answering
     async def BeginLoad(self, request: admin_pb2.BeginLoadRequest, call: Call) -> admin_pb2.LoadProgress:
@@ -485,12 +465,3 @@ def _leaves_store(settings_json: str, changes_json: str) -> bool:
         return bool(json.loads(changes_json)["far_store"] == "" and json.loads(settings_json)["far_store"])
     except (ValueError, RecursionError, LookupError, TypeError):
         return False
-
-
-def _concerns_only_backups(settings_json: str) -> bool:
-    """Each backup notes its result in the volume's settings. That is no reason to recall leases."""
-    try:
-        changes = json.loads(settings_json)
-    except (ValueError, RecursionError):
-        return False
-    return isinstance(changes, dict) and all(name.startswith("backup_") for name in changes)

@@ -89,6 +89,8 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
         file.path = file.place = _HIDDEN
     for quarantine in reply.quarantines:
         quarantine.reason = _HIDDEN
+    if reply.backup.rehearsal_error:
+        reply.backup.rehearsal_error = _HIDDEN
 
 
 def _hide_in_volumes(*volumes: admin_pb2.Volume) -> None:
@@ -111,7 +113,8 @@ RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", Rule(logged=True, shows=True)),
     **_rows("Admin", "CreateVolume Repair Finalize", Rule(logged=True)),
     **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
-    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups", Rule()),
+    **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", Rule(logged=True)),
     "Admin.ListGroups": Rule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": Rule(logged=True),
     **_rows("Admin", "MoveVolume MoveStep", Rule()),
@@ -146,7 +149,9 @@ RULES: Final[dict[str, Rule]] = {
 }
 
 #: The calls that the first Raft group answers.
-OF_CATALOG: Final = frozenset(_rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace", Rule()))
+OF_CATALOG: Final = frozenset(
+    _rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace SetBackups", Rule())
+)
 #: Besides streams, these read a volume for long, and change nothing.
 LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", Rule()))
 _OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", Rule()))

@@ -39,7 +39,7 @@ _WIDE_TIMES: Final = ("atime", "mtime")
 _HOUSEKEEPING: Final = frozenset(
     {
         *("lease_ids", "skip_numbers", "finish_deletes", "note_reads", "reap", "recharge"),
-        *("set_lock", "cancel_lock", "note_mirror", "repack"),
+        *("set_lock", "cancel_lock", "note_mirror", "note_rehearsal", "repack"),
         *("leave_volume", "receive_volume", "raise_numbers"),
     }
 )

@@ -27,7 +27,7 @@ from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
-from keelfs.metaserver.replica import backup_state, log_format, slices_in_use
+from keelfs.metaserver.replica import log_format, slices_in_use
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_volume_name, fill
 from keelfs.protocol import wire
@@ -45,10 +45,7 @@ NODES_MAX: Final = 1024  # of a batch
 BATCH_FIELDS_MAX: Final = 1 << 19
 
 #: Settings that are a volume's own and not its dump's.
-_OWN: Final = (
-    *("uuid", "prefix", "origins", "backup_last_s", "backup_error"),
-    *("far_store", "store_since", "slices_min", "store_lost"),
-)
+_OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_since", "slices_min", "store_lost")
 
 
 class _Failed(Exception):
@@ -63,12 +60,11 @@ class Dumps:
         self._txn = resources.store
         self._running = 0
         self._listing = asyncio.Lock()  # one process at a time
-        self._backing_up = asyncio.Lock()
 
     async def dump(
         self, request: admin_pb2.DumpRequest, leader_state: LeaderState | None
     ) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
-        """A dump of the state as it is now or a little later, or of a backup's snapshot. Raises AdminError, FsError."""
+        """A dump of the state as it is now or a little later. Raises AdminError, FsError."""
         resources = self._resources
         if len(request.path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
@@ -81,10 +77,8 @@ class Dumps:
             raise AdminError(errno.EBUSY, "busy", f"{DUMPS_MAX} dumps run on this node already; try again when one is done")
         self._running += 1
         try:
-            async with self._snapshot(leader_state, volume, top.ino, request.backup) as number:
-                base = request.base[: wire.PATH_BYTES_MAX].encode().hex()
-                position = request.position[: wire.PATH_BYTES_MAX].hex()
-                arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number), base, position)
+            async with self._snapshot(leader_state, volume, top.ino) as number:
+                arguments = (volume.name, request.path.hex(), resources.cluster_id(), str(number))
                 async with contextlib.aclosing(self._output("the dump", "dumper", *arguments)) as output:
                     async for data in output:
                         yield admin_pb2.DumpPiece(data=data)
@@ -132,37 +126,15 @@ class Dumps:
             raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
     @contextlib.asynccontextmanager
-    async def _snapshot(
-        self, leader_state: LeaderState | None, volume: Volume, top: int, backup: str
-    ) -> AsyncGenerator[int, None]:
+    async def _snapshot(self, leader_state: LeaderState | None, volume: Volume, top: int) -> AsyncGenerator[int, None]:
         """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, or
         with a full disk."""
         async with contextlib.AsyncExitStack() as stack:
             one = None
-            if backup:
-                if (one := backup_state.snapshot_of(self._txn, volume, backup)) is None:
-                    raise AdminError(errno.EIO, "dump-failed", f"the dump failed: backup {backup[:80]} has no snapshot")
-            elif leader_state is not None and leader_state.owns_data():
+            if leader_state is not None and leader_state.owns_data():
                 with contextlib.suppress(FsError, ReplicationError):
                     one = (await stack.enter_async_context(leader_state.background.task_snapshots.of(volume.id, top))).snapshot
             yield 0 if one is None else one.number
-
-    async def back_up(self, volume: str) -> str:
-        """Write a backup to the volume's store with this node's credentials. Returns the backup as JSON. Raises AdminError."""
-        config = self._resources.config
-        if not config.backup_command:
-            raise AdminError(errno.EOPNOTSUPP, "no-backups", "this server makes no backups; start it with `keelfs server`")
-        address = config.advertise_admin or config.admin
-        command = (*config.backup_command, f"keel://{address}/{volume}", "--admin", address)
-        async with (
-            self._backing_up,
-            child_process.running(command, env=child_process.environment(config), piped=True) as process,
-        ):
-            if await process.wait():  # its few lines of output fit into the pipes
-                raise AdminError(errno.EIO, "backup-failed", await process.complaint())
-            for made in json.loads(await process.read(PIECE_BYTES)):
-                return json.dumps(made)
-        raise AdminError(errno.EBUSY, "in-use", f"volume {volume!r} is being loaded or destroyed")
 
     async def begin(self, leader_state: LeaderState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
         """Create a volume that waits for its nodes, or find the one that was begun with the same dump."""

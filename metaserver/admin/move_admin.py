@@ -134,4 +134,6 @@ class MoveAdmin(GroupAdmin):
             since, mirrors = moves.find(self._txn, op.volume).since, leader_state.mirroring.followed_by.progress()
             if any(one.index < since and not one.lapsed for one in mirrors):
                 return ops.Result(errno.EAGAIN, "a mirror of the target lacks the volume; see `keelfs mirror list`")
+            if not leader_state.archiver.has(since):
+                return ops.Result(errno.EAGAIN, "the backup of the target lacks the volume; see `keelfs status`")
         return result

@@ -20,12 +20,12 @@ from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity import claims
 from keelfs.metaserver.activity.usage import usage_of
+from keelfs.metaserver.admin import backup_admin
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.replica import backup_state
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.settings import store_lost
@@ -147,6 +147,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
     )
     await _add_volumes(told, store, volumes, brief=brief)
     if leader_state is not None:
+        await backup_admin.add_status(told, resources, leader_state, volumes)
         told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
         for volume in volumes:
             if overdue := leader_state.background.schedules.overdue.get(volume.id):
@@ -171,10 +172,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
 
 
 async def _add_volumes(told: admin_pb2.StatusReply, txn: ReadTxn, volumes: Sequence[Volume], *, brief: bool) -> None:
-    makes_backups = backup_state.are_made_here(txn)
     async for volume in paced(volumes):
-        if makes_backups and volume.is_live:
-            told.backups.append(backup_state.of_volume(volume, told.time_ns // 10**9))
         if owner := store_lost(volume.settings_json):
             told.stores_lost.append(lost_text(volume.name, owner))
         if not brief and (usage := usage_of(txn, volume)) is not None:

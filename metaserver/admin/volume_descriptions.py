@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from keelfs.core import quarantine
-from keelfs.core.cluster import catalog, mirror, moves
+from keelfs.core.cluster import backups, catalog, mirror, moves
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.metaserver.activity.usage import usage_of
-from keelfs.metaserver.admin import backup_snapshots, status
+from keelfs.metaserver.admin import status
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
@@ -27,7 +27,7 @@ class VolumeDescriber:
         self._cluster = mirror.owning_cluster(txn, resources.cluster_id())
         self._shared = admin_pb2.Volume(
             next_slice=status.next_slice(txn),
-            can_snapshot=backup_snapshots.are_possible(txn),
+            archive=backups.archive_id(txn),
             group=self._group,
             owner=self._cluster,
         )
@@ -46,10 +46,8 @@ class VolumeDescriber:
             told.slices_doomed = self._doomed[volume.id]
         if (held := self._quarantines.get(volume.id)) is not None:
             told.quarantine.CopyFrom(status.told_quarantine(volume.name, held))
-            told.can_snapshot = False
         if (move := self._move(volume)) is not moves.NEVER_MOVED:
             told.moves, told.owner = move.moves, move.owner_id(self._cluster)
-        told.has_backup_snapshots = backup_snapshots.exist(txn, volume)
         if self._group:
             told.outdated = catalog.is_listed_elsewhere(txn, volume.name, self._group)
         return told

@@ -17,7 +17,7 @@ from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
-from keelfs.core.cluster import catalog, formats
+from keelfs.core.cluster import backups, catalog, formats
 from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
@@ -135,7 +135,7 @@ class Copy(Catalog):
 
 
 def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
-    """The operations that give a key of the catalog this value; empty: none. Groups are never removed.
+    """The operations that give a key of the catalog this value; empty: none. Groups and the settings of backups stay.
 
     A damaged value must not hold back the others. Damaged grants allow nothing, as in the first group. A damaged place or
     group keeps its old value.
@@ -147,6 +147,8 @@ def _changes(txn: ReadTxn, key: bytes, value: bytes) -> Iterator[ops.Op]:
             yield (catalog.decode_place(value) if value else Place(0)).op(name, How.COPY)
         elif key[:1] == keys.RAFT_GROUP and value:
             yield ops.SetGroup(*catalog.decode_group(key, value))
+        elif key == keys.BACKUPS and value:
+            yield backups.decode_settings(value).op()
         elif key[:1] == keys.GRANTS:
             new = grant_table.decode(key, value) if value else grant_table.by_default(name)
     if key[:1] == keys.GRANTS:

@@ -58,7 +58,7 @@ class Answer(NamedTuple):
 @dataclass(frozen=True, slots=True)
 class Source:
     """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
-    `mirrored_ns`: the steady time up to which all mirrors have this group's entries; None without mirrors. `catalog_ns`:
+    `mirrored_ns`: the steady time up to which the mirrors and backups have this group's entries, or None. `catalog_ns`:
     the same for this group's copy of the catalog. `wait_for_capacity`: until the disk has taken enough of the changes."""
 
     txn: ReadTxn
@@ -274,7 +274,7 @@ class Departure:
             await self._remove_keys(move)
             self._left_ns = left_ns
         if (mirrored_ns := self._source.mirrored_ns()) is not None and mirrored_ns < self._left_ns:
-            raise FsError(errno.EAGAIN, "a mirror of the source still shows the volume; see `keelfs mirror list`")
+            raise FsError(errno.EAGAIN, "a mirror or the backup of the source still has the volume; see `keelfs status`")
         await self._complete(move.group, self._step(Receive.RELEASE, move))
         self._released_ns = self._released_ns or self._source.steady_ns()
         listed = catalog.place(self._txn, self._volume_record.name)

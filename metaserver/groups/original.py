@@ -75,7 +75,7 @@ class Original(Catalog):
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys((ops.AddGrant, ops.RevokeGrant, ops.SetGroup, ops.SetPlace), self._on_changed)
+        return dict.fromkeys((ops.AddGrant, ops.RevokeGrant, ops.SetGroup, ops.SetPlace, ops.SetBackups), self._on_changed)
 
     def _on_changed(self, item: ops.Item, _: ops.Result) -> None:
         match item.op:
@@ -87,6 +87,8 @@ class Original(Catalog):
                 self._changed.appendleft(keys.raft_group(number))
             case ops.SetPlace(name=name):
                 self._changed.appendleft(keys.place(name))
+            case ops.SetBackups():
+                self._changed.appendleft(keys.BACKUPS)
         self._change_count += 1
         self._tell()
 

@@ -20,13 +20,13 @@ from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
+from keelfs.metaserver.backup.volume_backups import VolumeBackups, is_kept
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.session_tables import SessionTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_leases import Deletes
@@ -40,7 +40,7 @@ _NEVER: Final = (1 << 63) - 1
 
 
 class BackgroundWork:
-    """`owns_data`: whether this cluster may delete objects."""
+    """`copied_ns`: as `needed_ns` of Deletes. `owns_data`: whether this cluster may delete objects."""
 
     def __init__(
         self,
@@ -49,7 +49,8 @@ class BackgroundWork:
         writes: Writes,
         leases: LeaseTable,
         stores: StoreWatch,
-        followed_by: Mirrors,
+        backups: VolumeBackups,
+        copied_ns: Callable[[], int | None],
         owns_data: Callable[[], bool],
     ) -> None:
         store = resources.store
@@ -58,6 +59,7 @@ class BackgroundWork:
         self._writes = writes
         self._leases = leases
         self._stores = stores
+        self._backups = backups
         self._owns_data = owns_data
         self._in_grace: set[int] = set()  # volumes that have arrived, and whose open files are not known yet
         self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
@@ -69,7 +71,7 @@ class BackgroundWork:
             resources.clock,
             partial(machine.last_time, store),
             delay_s=resources.config.delete_delay_s,
-            needed_ns=followed_by.needed_ns,
+            needed_ns=copied_ns,
         )
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
@@ -132,13 +134,13 @@ class BackgroundWork:
             inode = reads.getattr(store, ino)
         except (FsError, CorruptState):
             return volumes.CLUSTER
-        is_kept = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
-        return volumes.CLUSTER if is_kept else inode.volume
+        must_stay = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
+        return volumes.CLUSTER if must_stay else inode.volume
 
     def _to_delete(self, after: int) -> Iterator[Doomed]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
         store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
-        The slices of a moving volume are never due, but count against the limits of a scan."""
+        The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
         if not self._owns_data():
             return iter(())
         store = self._resources.store
@@ -146,4 +148,8 @@ class BackgroundWork:
         is_barred = cache(self._stores.why_barred)
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
         found = (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
-        return (one._replace(queued_ns=_NEVER) if is_moving(one.volume) else one for one in found)
+        kept_below = cache(self._backups.kept_below)
+        return (
+            one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_kept(one.slice, kept_below(one.volume)) else one
+            for one in found
+        )

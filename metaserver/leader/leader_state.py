@@ -9,6 +9,7 @@ tables and cannot propose anything. A single node has one leadership, from start
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,7 @@ from keelfs.core import machine, reads
 from keelfs.core.cluster import formats, mirror
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.background import snapshot_space, space
+from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.copy import Copy
 from keelfs.metaserver.groups.original import Original
@@ -70,6 +72,8 @@ class LeaderState(ServingState):
             else Copy(resources, self.writes, self.activity.cpu_share, self._wait_for_proxies)
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
+        self.rehearsals: Final = Rehearsals(resources, self.archiver)
+        self.setting_backups: Final = asyncio.Lock()
 
     async def _wait_for_proxies(self) -> None:
         if self.downlinks is not None:
@@ -100,7 +104,7 @@ class LeaderState(ServingState):
     @property
     def observers(self) -> Observers:
         """The tables that follow the applied operations, in calling order."""
-        each_entry = [self.mirroring.followed_by.observe, self.leasing.lessor.observe]
+        each_entry = [self.mirroring.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe]
         if self.mirroring.forwarded_sessions is not None:
             each_entry += [self.mirroring.forwarded_sessions.observe, self.mirroring.copying.observe]
         if self.activity.is_on:
@@ -118,6 +122,7 @@ class LeaderState(ServingState):
             self.tables.interest,
             self.catalog,
             self.moving,
+            self.volume_backups,
             each_entry=each_entry,
             on_costly=self.streams.on_costly,
             on_written=self.moving.written,
@@ -139,6 +144,10 @@ class LeaderState(ServingState):
             self.background.start_writers(tasks, self._objects)
             tasks.start("catalog", self.catalog.run)
             self.moving.start()
+            tasks.start("backup of the log", self.archiver.run)
+            tasks.start("bases of backups", self.archiver.renew_bases)
+            tasks.start("earlier backups", self.volume_backups.run)
+            tasks.start("rehearsals", self.rehearsals.run)
         self.mirroring.start(tasks)
         self.background.start(tasks)
         super().begin()

@@ -42,7 +42,7 @@ class Moving:
             serving.writes.call,
             self.send,
             resources.time.steady_ns,
-            serving.mirroring.followed_by.needed_ns,
+            serving.copied_ns,
             resources.cluster_id,
             lambda: catalog.current_ns,
             resources.pressure.wait_for_capacity,

@@ -6,6 +6,7 @@
     tables       what else the sessions have: open files, locks, caches   session_tables.py
     leasing      where leases may be granted                              leasing.py
     mirroring    the source, the mirrors, and promotion                   mirroring.py
+    archiver     the copy of the state in the store of the backups        backup/archiver.py
     background   orphans, the trash, clones, deletes                      background_work.py
     streams      the clients' frames and requests                         serving/session_streams.py
 
@@ -22,6 +23,8 @@ from typing import Final
 from keelfs.core import reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.entry import Item, Result
+from keelfs.metaserver.backup.archiver import Archiver
+from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -75,8 +78,10 @@ class ServingState(ABC):
         )
         self.leasing: Final = Leasing(resources, self.leases, self.tables, self.writes, self.stores, self.owns_data)
         self.mirroring: Final = Mirroring(resources, source, self.writes, self.sessions)
+        self.archiver: Final = Archiver(resources, self.owns_data)
+        self.volume_backups: Final = VolumeBackups(resources, self.archiver, self.writes, self.leases)
         self.background: Final = BackgroundWork(
-            resources, self.tables, self.writes, self.leases, self.stores, self.mirroring.followed_by, self.owns_data
+            resources, self.tables, self.writes, self.leases, self.stores, self.volume_backups, self.copied_ns, self.owns_data
         )
         self.pages: Final = listing_pages.ListingPages(self.tables.shown)
         self._objects = ObjectRequests(resources, self.tables.shown)
@@ -132,6 +137,11 @@ class ServingState(ABC):
     def owns_data(self) -> bool:
         """Whether this cluster may change files and delete objects."""
         return not self.is_mirror and succession.fence(self._resources.store) is None
+
+    def copied_ns(self) -> int | None:
+        """The steady time up to which the mirrors and the backups have all entries; None if none of them lacks any."""
+        limits = (self.mirroring.followed_by.needed_ns(), self.archiver.needed_ns())
+        return min([one for one in limits if one is not None], default=None)
 
     # --- lifecycle ---
 

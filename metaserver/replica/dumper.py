@@ -5,7 +5,7 @@ else. It needs nothing from the server: LMDB allows other processes to read, and
 index, regardless of later writes. LMDB cannot reuse the pages of that state meanwhile. A snapshot reads the same in every later
 state that has it, so its dump renews the transaction after each batch. A dump without a snapshot keeps one transaction.
 
-    python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER BASE_HEX POSITION_HEX
+    python -m keelfs.metaserver.replica.dumper STATE_DIRECTORY VOLUME PATH_HEX CLUSTER_ID SNAPSHOT_NUMBER
 """
 
 from __future__ import annotations
@@ -23,20 +23,17 @@ from keelfs.core.paging import Paged
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.replica import backup_records, state_reader, tree_dump
+from keelfs.metaserver.replica import state_reader, tree_dump
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 
 
-def dump(
-    store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int = 0, base: str = "", position: bytes = b""
-) -> Iterator[bytes]:
+def dump(store: LmdbStore, name: str, path: bytes, cluster_id: str, number: int = 0) -> Iterator[bytes]:
     """The dump of a volume, or of the tree at `path` in it; with `number`, as that snapshot has it. The snapshot is one of the
-    volume's root, or of that tree. A backup's snapshot gives its records since the backup `base`, which may have
-    ended at `position`. Raises FsError, StoreError, CorruptState, ValueError."""
+    volume's root, or of that tree. Raises FsError, StoreError, CorruptState, ValueError."""
     machine.require_format(store)
     volume = reads.volume_by_name(store, name)
     txn: ReadTxn = store
-    index, top, rest, snapshot = store.index, volume.root, path, None
+    index, top, rest = store.index, volume.root, path
     if number:
         if (snapshot := catalog.by_number(store, volume.id, number)) is None:
             raise ValueError("its snapshot was deleted before it began; try again")
@@ -48,10 +45,7 @@ def dump(
     about.now_ns = time.time_ns()
     if number:  # its inodes either still exist, or are saved under one of the volume's snapshots
         about.nodes_max += catalog.saved_inodes(store, volume.id)
-    if snapshot is not None and snapshot.scope is catalog.Scope.BACKUP:
-        pieces = backup_records.file_of(store, about, snapshot, base, position)
-    else:
-        pieces = tree_dump.file_of(txn, about, root)
+    pieces = tree_dump.file_of(txn, about, root)
     yield next(pieces)  # no renewal before the first batch: the ACLs of `root` may get other numbers
     for piece in pieces:
         yield piece
@@ -61,9 +55,8 @@ def dump(
 
 def main(argv: Sequence[str]) -> int:
     """Run the dump with the arguments described in the module docstring."""
-    state, name, path, cluster_id, number, base, position = argv
-    since = bytes.fromhex(base).decode(), bytes.fromhex(position)
-    return state_reader.main(Path(state), lambda store: dump(store, name, bytes.fromhex(path), cluster_id, int(number), *since))
+    state, name, path, cluster_id, number = argv
+    return state_reader.main(Path(state), lambda store: dump(store, name, bytes.fromhex(path), cluster_id, int(number)))
 
 
 if __name__ == "__main__":

@@ -242,6 +242,8 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "receive_volume": _same(ops.ReceiveVolume),
     "raise_numbers": _same(ops.RaiseNumbers),
     "raise_format": _same(ops.RaiseFormat)._replace(read=_raise_format),
+    "set_backups": _same(ops.SetBackups),
+    "note_rehearsal": _same(ops.NoteRehearsal),
     "set_group": _same(ops.SetGroup),
     "set_place": _same(ops.SetPlace),
     "join_catalog": _same(ops.JoinCatalog),

@@ -76,7 +76,7 @@ class Deletes:
         delay_s: float,
         needed_ns: Callable[[], int | None] = lambda: None,
     ) -> None:
-        """`needed_ns`: slices queued later than this may still be read at a mirror; None: no mirror has to be considered."""
+        """`needed_ns`: slices queued later than this may still be needed by a mirror or a backup; None: there is no limit."""
         self._doomed = doomed
         self._needed_ns = needed_ns
         self._clock = clock

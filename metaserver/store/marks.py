@@ -148,7 +148,7 @@ class Marks:
         while self._waiting:
             view = self._current = self._waiting.popleft()
             try:
-                digest = await asyncio.to_thread(_digest, view, self._marks[view.index].wanted)
+                digest = await asyncio.to_thread(digest_of, view, self._marks[view.index].wanted)
             except StoreError as error:
                 self._give_up(view, str(error))
             except Exception as error:  # the requests fail; nothing else depends on it
@@ -178,8 +178,8 @@ class Marks:
         return mark
 
 
-def _digest(view: View, wanted: KeyRange) -> StateDigest:
-    """For a worker thread."""
+def digest_of(view: View, wanted: KeyRange) -> StateDigest:
+    """Digest a range of keys. Blocks."""
     last = b""
 
     def pairs() -> Iterator[Pair]:

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.backup import dump_file
-from keelfs.admin.backup.volume_load import load
+from keelfs.admin.dump import dump_file
+from keelfs.admin.dump.volume_load import load
 from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode

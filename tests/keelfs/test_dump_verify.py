@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.backup import dump_file
+from keelfs.admin.dump import dump_file
 from keelfs.base.errors import ClientError
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_pb2 import Batch, End, Header, Node, Xattr

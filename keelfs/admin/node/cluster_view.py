@@ -6,7 +6,7 @@ of an unhealthy cluster may disagree. Rules:
 - A node is the leader when it says so and no other node that answers claims to lead in a higher term.
 - Learners are shown and do not count, as in the cluster. One that has caught up should be promoted, unless there are three
   or five voters: then it is there to serve mounts.
-- An overdue backup of a volume's metadata is a problem of the cluster.
+- A volume that no backup protects is a problem of the cluster (protection.py).
 - So is a node's certificate that expires within a week. A session's is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 - A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
@@ -24,8 +24,9 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.admin.node import all_groups, certificate_use, clocks
+from keelfs.admin.node import all_groups, certificate_use, clocks, protection
 from keelfs.admin.node.problems import Kind, Problem
+from keelfs.admin.node.protection import GroupBackups, VolumeProtection
 from keelfs.base.console import age_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -42,10 +43,6 @@ LAG_MAX: Final = 10_000  # entries; about a second of heavy load
 MIRROR_LAG_MAX_MS: Final = 60_000
 CATALOG_LAG_MAX_MS: Final = 10_000  # longer than an election in the first group
 DEADLINE_S: Final = 3.0
-BACKUP_ADVICE: Final = (
-    "give the servers credentials for the store in their environment (under systemd: /etc/keelfs/meta-NAME.env). "
-    "`keelfs volume backup run` tries again now, and `keelfs volume set URL --backup-interval 0` turns backups off"
-)
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
 #: Every Raft group on a machine meets these, each in its own words.
@@ -91,17 +88,6 @@ _STATUS: Final = (
 )
 
 
-class VolumeBackup(NamedTuple):
-    """The last backup of a volume's metadata, as in protos/admin.proto."""
-
-    volume: str
-    interval_s: int
-    last_s: int
-    age_s: int
-    late: bool
-    error: str
-
-
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """Of one Raft group. It has no `nodes` if none of them answers."""
@@ -111,7 +97,7 @@ class ClusterView:
     term: int
     nodes: tuple[NodeView, ...]
     damaged: tuple[str, ...] = ()  # volumes in quarantine
-    backups: tuple[VolumeBackup, ...] = ()
+    backups: GroupBackups | None = None  # None without a leader, and at a mirror
     cas: tuple[certificate_use.CaUse, ...] = ()
     warnings: tuple[Problem, ...] = ()
     wrong_clocks: tuple[Problem, ...] = ()
@@ -132,8 +118,10 @@ class ClusterView:
         return _joined([(one.group, one.warnings) for one in self.groups]) if self.others else self.warnings
 
     @property
-    def every_backup(self) -> tuple[VolumeBackup, ...]:
-        return tuple([backup for one in self.groups for backup in one.backups])
+    def every_backup(self) -> tuple[VolumeProtection, ...]:
+        return tuple(
+            [volume for one in self.groups if one.backups is not None for volume in protection.of_volumes(one.backups)]
+        )
 
     @property
     def leader_first(self) -> list[str]:
@@ -270,12 +258,12 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     told = [answer.status.quarantines for answer in answers.values() if answer.status is not None]
     damaged = sorted({one.volume for quarantines in told for one in quarantines})
     asked = next((one.status for one in answers.values() if one.members is known), None)
-    backups = backups_of(asked) if asked is not None else ()
+    backups = protection.of_status(asked) if asked is not None else None
     ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
     timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
-    warnings += clocks.jumps(ours) + stall_warnings(ours)
+    warnings += clocks.jumps(ours) + stall_warnings(ours) + (protection.warnings(backups) if backups is not None else ())
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
     if asked is None:
         return view
@@ -299,11 +287,6 @@ def _stall(recent: admin_pb2.RecentStall) -> Problem:
         f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address})",
         "the client is refused for a while, longer each time. Report this as a bug; `keelfs grant revoke` stops the client",
     )
-
-
-def backups_of(status: admin_pb2.StatusReply) -> tuple[VolumeBackup, ...]:
-    """The backups of every volume, as reported by one node."""
-    return tuple([VolumeBackup(*(getattr(one, name) for name in VolumeBackup._fields)) for one in status.backups])
 
 
 def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | None, led: bool) -> NodeView:
@@ -419,15 +402,8 @@ def _of_volumes(view: ClusterView) -> Iterator[Problem]:
         )
     for why in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
         yield Problem(Kind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
-    for one in view.backups:
-        if one.error or one.late:
-            last = (
-                f"the last backup of its metadata is {age_text(one.age_s)} old"
-                if one.last_s
-                else "its metadata has no backup yet"
-            )
-            why = one.error or "the leader makes no backups; check its log, and its option --backup-check"
-            yield Problem(Kind.BACKUP_MISSING, one.volume, f"volume {one.volume}: {last}: {why}", BACKUP_ADVICE)
+    if view.backups is not None:
+        yield from protection.problems(view.backups)
 
 
 def _has_caught_up(node: NodeView) -> bool:

@@ -203,7 +203,7 @@ class GroupKeeper(threading.Thread):
             if self._made.peer:
                 node_directory.found(self._directory, self._made)
         elif is_alone:
-            restore = command("cluster", "image", "restore", "FILE", "--data", data, "--group", self._group)
+            restore = command("backup", "restore", "STORE", "--data", data, "--group", self._group)
             raise ClientError(f"{self._directory} has no data; bring it back, or stop the server and run: {restore}")
         else:
             self._join(layout)

@@ -165,6 +165,16 @@ def begin_restore(directory: Path) -> str:
         return identities.load_or_create(disk, path).cluster_id
 
 
+def finish_restore(directory: Path, made: NodeSettings | None) -> None:
+    """Make a restored directory a single server's, or with `made` the only node of a cluster. Raises ClientError."""
+    with explained(directory):
+        if made is not None:
+            with _with_settings(directory, made):
+                _found(directory, made, state_index(directory))
+        (directory / UNFINISHED_NAME).unlink()
+        RealDisk().sync_directory(os.fspath(directory))
+
+
 def cluster_id(directory: Path) -> str:
     """The ID of the cluster to which the directory belongs, or "". Raises ClientError."""
     with explained(directory):
@@ -318,7 +328,7 @@ def _require_no_node(directory: Path) -> None:
 def _require_empty(directory: Path) -> None:
     try:
         if directory.exists() and {path.name for path in directory.iterdir()} - {"lost+found"}:
-            raise ClientError(f"{directory} is not empty; a state image is restored into an empty directory")
+            raise ClientError(f"{directory} is not empty; a restore needs an empty directory")
     except NotADirectoryError:
         raise ClientError(f"{directory} is not a directory", exit_code=ExitCode.USAGE) from None
 

@@ -5,7 +5,7 @@
      "tls_ca": "/etc/keelfs/ca.crt", "tls_cert": "/etc/keelfs/n1.crt", "tls_key": "/etc/keelfs/n1.key", "insecure": false}
 
 Rules:
-- `cluster init`, `cluster add` and `cluster image restore` write it once, atomically and durably. Users may edit it while the
+- `cluster init`, `cluster add` and `backup restore` write it once, atomically and durably. Users may edit it while the
   node is down; errors are reported by key.
 - Flags of `keelfs server` override it, and it overrides the site's settings.
 - The address given to others (`told_*`) is the advertised one, or else the listen address. The cluster's log has it too, since

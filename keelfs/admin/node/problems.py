@@ -20,6 +20,7 @@ class Kind(enum.StrEnum):
     VOLUME_DAMAGED = "volume-damaged"
     STORE_LOST = "store-lost"
     BACKUP_MISSING = "backup-missing"
+    REHEARSAL_FAILED = "rehearsal-failed"
     CERTIFICATE_EXPIRING = "certificate-expiring"
     CLOCK_WRONG = "clock-wrong"
     CLOCK_JUMPED = "clock-jumped"

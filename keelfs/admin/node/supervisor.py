@@ -25,6 +25,7 @@ from keelfs.admin.node import group_directory, groups, joining, local_plan
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found, is_node
 from keelfs.admin.node.processes import end, interrupt, stop_child
+from keelfs.admin.stores import backup_setup
 from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
@@ -144,6 +145,7 @@ class Supervisor:
             if not store:
                 make_directory(objects)
             create_volume(client, VOLUME, {"store": store or f"file://{objects}", "trash_days": TRASH_DAYS, **settings})
+            backup_setup.set_up_unless_set(client, store or f"file://{objects}")
             return
         has = VolumeSettings.parse(volume.settings_json).store_url
         if store not in ("", has):

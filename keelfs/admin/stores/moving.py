@@ -65,7 +65,7 @@ def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *
         _in_group(client, name, copy)
         client.set_volume(name, json.dumps({"far_store": ""}))
         _withdraw(volume, old)
-    prefixes = ", ".join(f"{prefix}/" for prefix in (settings.prefix or name, f"_backups/{settings.prefix or name}"))
+    prefixes = f"{settings.prefix or name}/"
     say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")
 
 
@@ -84,8 +84,7 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
         _require_free(store, volume, url)
         store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
     before = VolumeSettings.parse(volume.settings_json).store_url
-    # The backups stay where they are, so that the new store has none: the next one is due now.
-    client.set_volume(volume.name, json.dumps({"store": url, "far_store": before, "backup_last_s": 0}))
+    client.set_volume(volume.name, json.dumps({"store": url, "far_store": before}))
     return True
 
 

@@ -18,7 +18,7 @@ import json
 import socket
 import time
 from collections.abc import Collection, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -28,7 +28,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.forks import APART
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
-from keelfs.objects import ownership
+from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.ownership import NotOwner, Owner, OwnerId
 from keelfs.objects.stores import open_store
@@ -84,17 +84,26 @@ def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, eff
     foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.has_id(owner_id)}
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
-    if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume]:
+    if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume or former.name == owner.name]:
         # A fork of this state has written here. The counter moves first, so that nothing is written below the new record.
         raised = client.set_volume(volume.name, json.dumps({"slices_from": max(used) + distances.of_fork()}))
         owner = replace(owner, next_slice=raised.next_slice)
     for prefix, found in records.items():
+        if found is not None and prefix in foreign and found.archive:
+            _keep_for_backups(store, prefix, found, owner, volume)
         if found is None or prefix in foreign:
             ownership.write(store, prefix, owner)
-        elif found.admins != owner.admins or owner.next_slice > found.next_slice + APART // 4:
+        elif (found.admins, found.archive) != (owner.admins, owner.archive) or owner.next_slice > found.next_slice + APART // 4:
             ownership.write(store, prefix, replace(owner, since_s=found.since_s))
     if store_lost((client.volume(volume.name) if used else volume).settings_json):
         client.set_volume(volume.name, json.dumps({"store_lost": ""}))
+
+
+def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Owner, volume: admin_pb2.Volume) -> None:
+    """Keep the former owner's objects for its backups, unless these are the volume's own, for which its leader does that."""
+    if (former.archive, former.volume) != (owner.archive, owner.volume):
+        writes_here = prefix == VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
+        sharing.declare(store, prefix, former.archive, owner.next_slice - 1 if writes_here else sharing.EVERY_SLICE)
 
 
 def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
@@ -149,6 +158,7 @@ def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:
         host=socket.gethostname(),
         since_s=int(time.time()),
         next_slice=volume.next_slice,
+        archive=volume.archive,
     )
 
 
@@ -175,6 +185,20 @@ def has_data_in(store: ObjectStore, volume: admin_pb2.Volume, *, unknown: bool) 
             if unknown:
                 return True
     return False
+
+
+def may_live(owner: Owner, store: ObjectStore) -> bool:
+    """Whether the recorded owner still has the volume, or cannot be asked from here. One that is silent does not count."""
+    return _ask(owner, store).fate is Fate.LIVES
+
+
+def answering(addresses: str, cluster: str) -> str:
+    """The first of these comma-separated admin addresses at which the Raft cluster with this ID answers, or ""."""
+    for address in filter(None, addresses.split(",")):
+        with suppress(ClientError), admin(address, timeout_s=_ASK_S) as client:
+            if client.members().cluster_id == cluster:
+                return address
+    return ""
 
 
 def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort) -> None:

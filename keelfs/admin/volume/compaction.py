@@ -13,7 +13,6 @@ import stat
 from collections.abc import AsyncIterator, Callable
 from typing import Final, NamedTuple
 
-from keelfs.admin.backup import backups
 from keelfs.admin.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.admin.volume.repacker import Repacker
 from keelfs.base.errors import ClientError, FsError
@@ -38,8 +37,6 @@ from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
 from keelfs.objects.ownership import OwnerId
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
-from keelfs.objects.stores import open_store
-from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 
 _FILES_AT_ONCE: Final = 8
@@ -66,7 +63,6 @@ class Report:
         self.failures: list[tuple[bytes, str]] = []
         self.skipped_packs = 0
         self.has_trash = False
-        self.affects_backups = False  # the newest backup has no snapshot, and may refer to objects that this run replaces
         self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
 
     def add(self, files: set[int], gain: Gain) -> None:
@@ -277,20 +273,7 @@ async def compact(
         if copy_sources:
             compaction = CopyingSources(*parts, store, dry_run=dry_run)
         compaction.report.has_trash = await _trash(meta) is not None
-        report = await compaction.run(meta, start, advance)
-        if report.gain.copied_bytes:
-            report.affects_backups = await asyncio.to_thread(_may_harm_backups, meta.settings, volume.volume)
-        return report
-
-
-def _may_harm_backups(settings: VolumeSettings, volume: str) -> bool:
-    """Whether the newest backup lacks a snapshot. Asks the store, because the user may have no access to the admin port."""
-    try:
-        with contextlib.closing(open_store(settings.store_url)) as store:
-            found = backups.find(store, settings.objects(volume).prefix)
-            return bool(found) and not found[-1].keeps_data
-    except ObjectStoreError:
-        return True
+        return await compaction.run(meta, start, advance)
 
 
 async def _prepare(

@@ -1,80 +1,144 @@
-"""`keelfs volume backup run|list|restore|delete`: volumes' metadata, saved beside their data."""
+"""`keelfs backup setup|run|list|verify|restore|delete`."""
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
 from dataclasses import asdict
-from functools import partial
-from typing import Annotated, Any
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin.backup import backups
-from keelfs.admin_client import asked
-from keelfs.base.console import command, confirm, counted, emit_json, emit_table, say, size_text, time_text
+from keelfs.admin_client import AdminClient, asked
+from keelfs.base.console import command, confirm, counted, emit_json, emit_table, fail, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.forked import silent
 from keelfs.base.terminal import byte_progress
-from keelfs.cli.commands.loaded_data import require_data
-from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
+from keelfs.cli.command import Group
+from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_given
+from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
-from keelfs.config.target import is_path, located, require_mount, volume_of
-from keelfs.objects.object_store import ObjectStore, store_errors
-from keelfs.objects.stores import open_store
+from keelfs.config.target import is_path, volume_of
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import admin_pb2
+
+if TYPE_CHECKING:
+    from keelfs.admin.backup.rehearsal import Rehearsed
+    from keelfs.admin.backup.source import Source
+
+_SOURCE_HELP = "A volume, a path on a mount, or a server. Without a running cluster: the object store that has the backups."
+SourceArgument = Annotated[str, typer.Argument(metavar="SOURCE", help=_SOURCE_HELP)]
+KeyOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--recovery-key", metavar="FILE", help="File with the recovery key.", show_default="~/.config/keelfs/recovery"
+    ),
+]
+ClusterOption = Annotated[str, typer.Option(metavar="ID", help="Whose backups, if the store has those of several clusters.")]
+VolumeOption = Annotated[str, typer.Option(help="Name or uuid of the volume.", show_default="that of SOURCE")]
 
 
-@contextmanager
-def _opened(url: str) -> Iterator[ObjectStore]:
-    """The store, closed afterwards. Raises ClientError."""
-    with store_errors(), closing(open_store(url)) as store:
-        yield store
+def describe(one: admin_pb2.Backup) -> dict[str, Any]:
+    """A backup as JSON (schema in docs/reference/json.md)."""
+    has_counts = bool(one.name) and not one.ends_timeline
+    return {
+        "volume": one.volume,
+        "uuid": one.uuid,
+        "name": one.name or "latest",
+        "created_s": one.created_s,
+        "files": one.files if has_counts else None,
+        "bytes": one.bytes if has_counts else None,
+    }
 
 
-def describe(one: backups.Backup) -> dict[str, Any]:
-    """A backup as JSON (schema in docs/operations/dumps.md)."""
-    return {name: value for name, value in asdict(one).items() if name not in ("chain", "interruptions", "position", "adopted")}
+def _volume_name(source: str) -> str:
+    """The volume that an argument names; empty for a server or a store."""
+    if source.startswith(SCHEME):
+        return volume_of(source).volume if source[len(SCHEME) :].partition("/")[2] else ""
+    return volume_of(source).volume if source and "://" not in source and is_path(source) else ""
+
+
+@contextlib.contextmanager
+def _opened(source: str, admin_at: str, cluster: str, key: Path | None) -> Iterator[tuple[Source, AdminClient | None, str]]:
+    """The archive that SOURCE means. If that names a running cluster, also its client, and the uuid of a named volume."""
+    from keelfs.admin.backup import source as sources
+
+    if sources.is_store(source):
+        with sources.in_store(source, cluster, key) as found:
+            yield found, None, ""
+        return
+    if cluster:
+        raise ClientError("--cluster chooses among the backups in a store; name the store", exit_code=ExitCode.USAGE)
+    with asked(source, admin_at) as client, sources.of_cluster(client.backup_settings()) as found:
+        name = _volume_name(source)
+        yield found, client, VolumeSettings.parse(client.volume(name).settings_json).uuid if name else ""
+
+
+def setup(
+    server: ServerArgument = "",
+    store: Annotated[str, typer.Option(help="Object store for the backups.", show_default="the present one")] = "",
+    recovery_key: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Use the key in this file. If it does not exist, write the cluster's key there, or a new one.",
+            show_default="~/.config/keelfs/recovery",
+        ),
+    ] = None,
+    off: Annotated[bool, typer.Option("--off", help="Make no more backups.")] = False,
+    admin_at: AdminOption = "",
+) -> None:
+    """Choose the store of a cluster's backups, and save their recovery key. `keelfs format` does this for a first volume."""
+    from keelfs.admin.stores import backup_setup
+    from keelfs.admin.stores.location import require_no_mount
+    from keelfs.objects.object_store import store_errors
+    from keelfs.objects.stores import make_store
+
+    if off and (store or recovery_key):
+        raise ClientError("--off takes neither --store nor --recovery-key", exit_code=ExitCode.USAGE)
+    with asked(server, admin_at) as client:
+        before = client.backup_settings()
+        if not (off or store or before.store):
+            raise ClientError("this cluster makes no backups; give their store with --store", exit_code=ExitCode.USAGE)
+        if store:
+            require_no_mount(store)
+            with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
+                make_store(store)
+        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key)
+    if off:
+        say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
+    if before.archive not in ("", now.archive):
+        delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
+        say(f"the former backups get no more changes, and will lose data. Delete them with: {delete_old}")
+    if now.groups_behind:
+        fail(f"these Raft groups do not answer, and follow when they are back: {', '.join(map(str, now.groups_behind))}")
+        raise typer.Exit(ExitCode.PARTIAL)
 
 
 def run(
-    url: Annotated[str, typer.Argument(metavar="[URL]", help="A volume, or a server for all of its volumes.")] = "",
-    due: Annotated[bool, typer.Option("--due", hidden=True)] = False,  # for servers: at the leader, what is due
-    on_server: Annotated[
-        bool, typer.Option("--on-server", help="Let the leader make the backup. The role operator needs this.")
-    ] = False,
+    target: Annotated[str, typer.Argument(metavar="[URL|PATH]", help="A volume, or a server for all of its volumes.")] = "",
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Back up the metadata of a volume, or of all volumes, now."""
-    from keelfs.admin.backup.backup_rounds import LEADING, run_on_server
-    from keelfs.admin.backup.backup_rounds import run as run_round
-
-    is_volume = "/" in url[len(SCHEME) :] if url.startswith(SCHEME) else is_path(url)
-    names = frozenset({volume_of(url).volume} if is_volume else ())
-    if due and on_server:
-        raise ClientError("give either --due or --on-server", exit_code=ExitCode.USAGE)
-    failed = 0
-    made = []
-    with asked(url, admin_at) as client:
-        if due:
-            os.nice(5)
-            standing = client.mirror_status()  # the owner of the data makes the backups
-            if client.status().role not in LEADING or standing.mirrors or standing.replaced_by:
-                return
-        here = partial(run_round, client, names=names, due_only=due, progress=byte_progress)
-        for done in run_on_server(client, names) if on_server else here(client.now_s()):
-            if done.made is None:
+    """Keep the present state of a volume, or of all volumes, as an earlier backup. The leader does this every hour."""
+    made, failed = [], 0
+    with asked(target, admin_at) as client:
+        name = _volume_name(target)
+        for one in [name] if name else [it.name for it in client.volumes() if not it.destroyed and not it.loading]:
+            try:
+                made.append(client.run_backup(one))
+            except ClientError as error:
+                if name:
+                    raise
                 failed += 1
-                say(f"volume {done.volume} is not backed up: {done.error}")
+                fail(f"volume {one} is not backed up: {error}")
             else:
-                made.append(done.made)
-                if done.error:
-                    say(f"volume {done.volume}: {done.error}")
                 if not as_json:
-                    removed = f", {done.pruned} old ones removed" if done.pruned else ""
-                    say(f"volume {done.volume}: backup {done.made.name}, {size_text(done.made.size)}{removed}")
+                    say(f"volume {one}: backup {made[-1].name}")
     if as_json:
         emit_json([describe(one) for one in made])
     if failed:
@@ -82,119 +146,207 @@ def run(
 
 
 def list_backups(
-    source: Annotated[
-        str, typer.Argument(metavar="URL|PATH|STORE", help="A volume, or an object store, which needs no server.")
-    ],
+    source: SourceArgument = "",
+    volume: VolumeOption = "",
+    cluster: ClusterOption = "",
+    recovery_key: KeyOption = None,
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List the backups of a volume, or all backups in an object store."""
-    from keelfs.admin.backup.backup_rounds import stored
+    """List the backups of a volume, or of all volumes."""
+    from keelfs.admin.backup.source import backups
 
-    if "://" not in source:
-        require_mount(located(source), "name a keel:// URL, or a store such as file:///PATH", source)
-    if source.startswith(SCHEME) or "://" not in source:
-        name = volume_of(source).volume
-        with asked(source, admin_at) as client:
-            volume = client.volume(name)
-        with _opened(VolumeSettings.parse(volume.settings_json).store_url) as store:
-            found = [one for some in stored(store, volume) for one in some]
-    else:
-        with _opened(source) as store:
-            found = backups.find(store)
+    with _opened(source, admin_at, cluster, recovery_key) as (opened, _, uuid):
+        found, ending = [describe(one.about) for one in backups(opened.archive, volume or uuid)], opened.archive.ending()
+    if ending:
+        say(f"warning: the cluster no longer keeps these backups complete: {ending}")
     if as_json:
-        emit_json([describe(one) for one in found])
+        emit_json(found)
         return
+    is_ambiguous = len({one["volume"] for one in found}) < len({one["uuid"] for one in found})
     rows = [
-        (o.volume, o.name, time_text(int(o.created_s) * 10**9)[:19], o.files, size_text(o.bytes), size_text(o.size))
-        for o in found
+        (
+            one["volume"],
+            *[one["uuid"]] * is_ambiguous,
+            one["name"],
+            time_text(one["created_s"] * 10**9)[:19],
+            "" if one["files"] is None else one["files"],
+            "" if one["bytes"] is None else size_text(one["bytes"]),
+        )
+        for one in found
     ]
-    emit_table("", ("volume", "backup", "created", "files", "data", "size"), rows)
-    if not found:
-        say(f"{source} has no backups; `keelfs volume show` names a volume's store")
+    emit_table("", ("volume", *["uuid"] * is_ambiguous, "backup", "as of (UTC)", "files", "data"), rows)
+
+
+def verify(
+    source: SourceArgument = "",
+    group: GroupOption = None,
+    cluster: ClusterOption = "",
+    recovery_key: KeyOption = None,
+    scheduled: Annotated[bool, typer.Option("--scheduled", hidden=True)] = False,  # for a leader: its own group, quietly
+    admin_at: AdminOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Rehearse a restore in $TMPDIR, compare the result with the running cluster, and check that its objects exist."""
+    from keelfs.admin.backup.rehearsal import rehearse
+    from keelfs.base import grpc_engine
+
+    grpc_engine.ignore_forks()
+    results = []
+    with _opened(source, admin_at, cluster, recovery_key) as (opened, client, _):
+        lives: dict[int, AdminClient | None]
+        if client is None:
+            lives = dict.fromkeys([group] if group else sorted({1, *[one.group for one in opened.archive.bases()]}))
+        elif scheduled:
+            os.nice(10)
+            lives = {client.status(brief=True).group or 1: client}
+        else:
+            lives = {group: client.of_group(group)} if group else dict(client.each_group())
+        for number, live in lives.items():
+            results.append(found := rehearse(opened.archive, number, live, silent if scheduled else byte_progress))
+            if live is not None:
+                live.note_rehearsal(opened.archive.id, "; ".join(found.errors), "; ".join(found.warnings))
+            if not as_json and not scheduled:
+                _show_rehearsed(found, f"Raft group {number}: " if len(lives) > 1 else "")
+    if as_json:
+        emit_json([asdict(one) for one in results])
+    if any(one.errors or one.warnings for one in results):
+        raise typer.Exit(ExitCode.FAILURE if any(one.errors for one in results) else ExitCode.PARTIAL)
+
+
+def _show_rehearsed(found: Rehearsed, about: str) -> None:
+    for text in found.warnings:
+        say(f"warning: {about}{text}")
+    for text in found.errors:
+        fail(f"{about}{text}")
+    if not found.errors:
+        counts = [(found.volumes, "volume"), (found.inodes, "inode"), (found.objects, "object")]
+        what = ", ".join(counted(count, name, f"{name}s") for count, name in counts)
+        when = "equal to the live state" if found.is_compared else f"as of {time_text(found.wall_ns)[:19]} UTC"
+        say(f"{about}a restore works: {what}, {when}; {counted(found.earlier_backups, 'earlier backup', 'earlier backups')}")
 
 
 def restore(
-    store: Annotated[
-        str,
-        typer.Argument(
-            metavar="STORE", help="Object store with the data and its backups: file:///..., s3://..., gs://... or az://..."
-        ),
-    ],
-    url: NewVolumeArgument,
+    source: SourceArgument,
+    url: Annotated[str, typer.Argument(metavar="[URL]", help="Restore one volume, as this new one: keel://host/volume.")] = "",
+    data: Annotated[Path | None, typer.Option(help="Restore the whole cluster, into this empty data directory.")] = None,
     volume: Annotated[
-        str, typer.Option(help="Name of the volume that was backed up.", show_default="the new volume's name")
+        str, typer.Option(help="Name or uuid of the volume.", show_default="that of SOURCE, or else of URL")
     ] = "",
-    backup: Annotated[
-        str, typer.Option(help="The backup to restore, as `keelfs volume backup list` shows it.", show_default="the newest")
+    backup: Annotated[str, typer.Option(help="An earlier backup of the volume, as `keelfs backup list` shows it.")] = "latest",
+    until: Annotated[
+        str, typer.Option(metavar="TIME", help="Go back to this time (UTC). Data that was deleted since may be missing.")
     ] = "",
-    adopt: AdoptVolumeOption = False,
-    force: ForceAdoptOption = False,
-    admin_at: AdminOption = "",
-    as_json: JsonOption = False,
+    group: GroupOption = None,
+    cluster: ClusterOption = "",
+    recovery_key: KeyOption = None,
+    force: Annotated[bool, typer.Option("--force", help="With --data: even if the old cluster may still run.")] = False,
+    at: Group[NodeAddresses] = NO_NODE,
+    *,
+    access: Group[NodeAccess],
 ) -> None:
-    """Create a volume from a backup. File data stays where it is."""
-    from keelfs.admin.backup import dump_file, merging
-    from keelfs.admin.backup.volume_load import load
-    from keelfs.cli.commands.volume import describe as describe_volume
+    """Rebuild a lost cluster from its store, or restore one volume beside the live one. File data stays where it is."""
+    from keelfs.admin.backup.source import LATEST, is_store
 
-    name = VolumeUrl.parse(url).volume
-    wanted = volume or name
-    with _opened(store) as opened:
-        fitting = [one for one in backups.find(opened) if one.volume == wanted and backup in ("", one.name)]
-        if not fitting:
-            missing = backup or f"of volume {wanted!r}"
-            raise ClientError(
-                f"{store} holds no backup {missing}; 'keelfs volume backup list {store}' shows what it holds",
-                exit_code=ExitCode.NO_VOLUME,
-            )
-        chosen = fitting[-1]
-        size = sum([link.size for link in chosen.chain]) or chosen.size
-        with asked(url, admin_at) as client, byte_progress("restoring", size) as advance:
-            source = backups.PieceReader(merging.dump_of(opened, chosen, lambda count: advance(count, size)))
-            done = load(client, dump_file.checked(source, chosen.name), name, store, adopt=adopt, force=force)
-    if as_json:
-        emit_json(describe_volume(done.volume))
-    else:
-        when = time_text(int(chosen.created_s) * 10**9)[:19]
-        say(f"volume {name} is restored to its state at {when} UTC, with {done.nodes} files and directories")
-        say(f"mount it with: {command('mount', url)} MOUNTPOINT")
-        if adopt:
-            say(f"the lost volume's data stays in the store until: {command('volume', 'backup', 'delete', url)} --adopted")
-    require_data(url, admin_at)
+    wrong = {
+        "give either the URL of a new volume, or --data for the whole cluster": bool(url) == (data is not None),
+        "--backup and --until exclude each other": until and backup != LATEST,
+        "--volume and --backup restore one volume; give the URL of the new one": data and (volume or backup != LATEST),
+        "--group, --force, --name and --listen belong to --data": url and (group or force or at.name or at.client),
+        "a cluster is restored from a store, such as s3://bucket; name that": data and not is_store(source),
+    }
+    if why := next((text for text, applies in wrong.items() if applies), ""):
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    until_ns = _time_ns(until) if until else 0
+    with _opened(source, at.admin, cluster, recovery_key) as (opened, _, uuid):
+        if data is not None:
+            _restore_cluster(opened, data, at, access, group or 0, until_ns, force=force)
+            return
+        _restore_volume(opened, volume or uuid or VolumeUrl.parse(url).volume, backup, until_ns, url, at.admin)
+    from keelfs.cli.commands.loaded_data import require_data
+
+    require_data(url, at.admin)
+
+
+def _time_ns(text: str) -> int:
+    try:
+        when = datetime.fromisoformat(text.removesuffix("UTC").strip())
+    except ValueError:
+        raise ClientError(
+            f"--until {text!r} is no time; write it like '2026-12-30 17:45:00'", exit_code=ExitCode.USAGE
+        ) from None
+    return max(round(when.replace(tzinfo=when.tzinfo or UTC).timestamp() * 1e6) * 1000, 1)
+
+
+def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
+    from keelfs.admin.backup import volume_restore
+    from keelfs.admin.backup.source import chosen
+    from keelfs.cli.commands.loaded_data import tell_detached
+
+    name, found = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
+    with asked(url, admin_at) as client:
+        done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
+    when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
+    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC, with {what}, and without snapshots")
+    tell_detached(done.loaded.detached)
+    say(f"mount it with: {command('mount', url)} MOUNTPOINT")
+
+
+def _restore_cluster(
+    source: Source, data: Path, at: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
+) -> None:
+    from keelfs.admin.backup import cluster_restore
+    from keelfs.admin.node import node_settings
+
+    node = settings_given(at, access) if at.name or at.client else node_settings.read(data)
+    if node is None and (at != NO_NODE or access != NodeAccess()):
+        raise ClientError("a node of a cluster needs --name and --listen", exit_code=ExitCode.USAGE)
+    done = cluster_restore.restore(source, cluster_restore.Wanted(data, node, group, until_ns, force), byte_progress)
+    what = f"Raft group {group}" if group else "the cluster"
+    say(f"{what} is restored in {data}, with {counted(done.volumes, 'volume', 'volumes')}")
+    for number, wall_ns in done.wall_ns.items():
+        say(f"{f'Raft group {number}' if len(done.wall_ns) > 1 else 'it'} has all changes up to {time_text(wall_ns)[:19]} UTC")
+    for text in done.remarks:
+        say(text)
+    if until_ns:
+        say("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
+    more = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
+    say(f"start it with: {command('server', '--data', data)}{more}")
+    for text in done.problems:
+        fail(text)
+    if done.problems:
+        raise typer.Exit(ExitCode.PARTIAL)
 
 
 def delete(
-    url: Annotated[str, typer.Argument(metavar="URL|PATH", help="The volume.")],
-    name: Annotated[str, typer.Argument(metavar="[BACKUP]", help="As `keelfs volume backup list` shows it.")] = "",
-    adopted: Annotated[
-        bool, typer.Option("--adopted", help="Delete all backups of the lost volume whose objects this one has adopted.")
-    ] = False,
+    source: SourceArgument,
+    name: Annotated[str, typer.Argument(metavar="[BACKUP]", help="As `keelfs backup list` shows it.")] = "",
+    volume: VolumeOption = "",
+    cluster: Annotated[str, typer.Option(metavar="ID", help="Delete all backups of this cluster from the store SOURCE.")] = "",
+    recovery_key: KeyOption = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     admin_at: AdminOption = "",
 ) -> None:
-    """Delete a backup, and release the data that only it keeps. The other backups stay complete."""
-    from keelfs.admin.backup import backup_rounds
+    """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees the data that they keep."""
+    from keelfs.admin.backup import removal
+    from keelfs.admin.backup.source import LATEST, chosen, is_store
 
-    if adopted == bool(name):
-        raise ClientError("give either the name of a backup or --adopted", exit_code=ExitCode.USAGE)
-    with asked(url, admin_at) as client:
-        volume = client.volume(volume_of(url).volume)
-        with _opened(VolumeSettings.parse(volume.settings_json).store_url) as store:
-            lost, others, own = backup_rounds.stored(store, volume)
-        chosen = lost if adopted else [one for one in lost + others + own if one.name == name]
-        if name and not chosen:
-            raise ClientError(
-                f"volume {volume.name} has no backup {name}; {command('volume', 'backup', 'list', url)} shows them"
-            )
-        if chosen and not yes:
-            confirm(f"Delete {counted(len(chosen), 'backup', 'backups')} of volume {volume.name}?")
-        backup_rounds.delete(client, volume, chosen)
-    say(f"deleted {counted(len(chosen), 'backup', 'backups')}")
-    if adopted and others:
-        say(
-            f"the lost volume's data stays, because another volume had adopted it, and its backups need it: "
-            f"{', '.join([one.name for one in others])}. Delete each with: {command('volume', 'backup', 'delete', url)} BACKUP"
-        )
-    elif adopted or chosen == lost + others:
-        say(f"free the data that the volume no longer needs with: {command('gc', url)} --delete")
+    if bool(cluster) == bool(name) or is_store(source) != bool(cluster) or name == LATEST:
+        why = "give a volume and one of its earlier backups, or else a store and --cluster"
+        raise ClientError(why, exit_code=ExitCode.USAGE)
+    with _opened(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
+        if client is None:
+            removal.require_unused(opened.archive)
+            if not yes:
+                confirm(f"Delete all backups of cluster {cluster}? It cannot be restored afterwards.")
+            for text in removal.remove(opened.archive):
+                say(text)
+            say(f"deleted the backups of cluster {cluster}")
+            return
+        if not (volume or uuid):
+            raise ClientError("name the volume, in SOURCE or with --volume", exit_code=ExitCode.USAGE)
+        found = chosen(opened, volume or uuid, name).about
+        if not yes:
+            confirm(f"Delete backup {name} of volume {found.volume}?")
+        client.delete_backup(found)
+    say(f"deleted backup {name} of volume {found.volume}")

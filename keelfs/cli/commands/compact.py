@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
-import errno
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.admin_client import asked
 from keelfs.base.background import Ready
-from keelfs.base.console import command, counted, emit_fields, emit_json, fail, say, size_text
+from keelfs.base.console import counted, emit_fields, emit_json, fail, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
 from keelfs.base.terminal import err
-from keelfs.cli.commands.shared_options import AdminOption, JsonOption
+from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.cli.commands.trash import EMPTY_TRASH
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import settings
@@ -26,8 +23,6 @@ from keelfs.config.target import inode_at, settings_for
 
 if TYPE_CHECKING:
     from keelfs.admin.volume.compaction import Report, Start
-
-_OLD_BACKUPS: Final = "older backups without a snapshot lose the data that compaction moves, after the servers' --delete-delay"
 
 
 def compact(
@@ -41,7 +36,6 @@ def compact(
     copy_sources: Annotated[
         bool, typer.Option("--copy-sources", help="Instead, copy all data that was imported in place into the volume's store.")
     ] = False,
-    admin_at: AdminOption = "",
     as_json: JsonOption = False,
     ready_fd: Annotated[int, typer.Option(hidden=True)] = -1,
 ) -> None:
@@ -56,66 +50,24 @@ def compact(
     start = _start(target)
     Ready(ready_fd).tell()
     report = _run(target, start, dry_run, reencrypt=reencrypt, copy_sources=copy_sources)
-    needs_backup = report.affects_backups and not dry_run
-    if not as_json:
-        _show(report, dry_run, reencrypt or copy_sources)
-    if report.affects_backups and dry_run:
-        say(f"warning: {_OLD_BACKUPS}; without --dry-run, the command makes a new backup")
-    backup = _back_up(target, start.url, admin_at) if needs_backup else None
     if as_json:
-        emit_json(describe(report, backup or None))
-    if report.failed or (needs_backup and backup is None):
+        emit_json(describe(report))
+    else:
+        _show(report, dry_run, reencrypt or copy_sources)
+    if report.failed:
         raise typer.Exit(ExitCode.PARTIAL)
 
 
 def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> Report:
     from keelfs.admin.volume import compaction
 
-    has_begun = False
     with err.status("looking for files") as status:  # shown on a terminal only
 
         def advance(report: Report) -> None:
-            nonlocal has_begun
-            has_begun = True
             status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
 
-        try:
-            access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
-            return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, **rewrite))
-        except BaseException:
-            if has_begun and not dry_run:
-                say(f"warning: {_OLD_BACKUPS}; make a new backup with: {_backup_command(start.url)}")
-            raise
-
-
-def _backup_command(url: VolumeUrl) -> str:
-    return command("volume", "backup", "run", dataclasses.replace(url, subdir=b""))
-
-
-def _back_up(target: str, url: VolumeUrl, admin_at: str) -> str | None:
-    """Make a backup that refers to the new objects. Returns its name, "" if the caller may make none, or None after it has
-    printed the error."""
-    from keelfs.admin.backup import backup_rounds
-
-    say(f"warning: {_OLD_BACKUPS}")
-    why = "the volume no longer exists"
-    try:
-        with asked(str(url), admin_at, target) as client:
-            if client.mirror_status().mirrors:
-                fail("no new backup was made, because this is a mirror; run 'keelfs volume backup run' at its source now")
-                return None
-            for done in backup_rounds.run(client, client.now_s(), names=frozenset({url.volume}), due_only=False):
-                if done.made is not None:
-                    say(f"made a new backup: {done.made.name}")
-                    return done.made.name
-                why = done.error
-    except ClientError as error:
-        if error.errno == errno.EACCES:
-            say(f"this grant allows no backups; an operator can make one now with: {_backup_command(url)} --on-server")
-            return ""
-        why = str(error)
-    fail(f"no new backup was made: {why}\nmake one now with: {_backup_command(url)}")
-    return None
+        access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
+        return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, **rewrite))
 
 
 def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
@@ -139,15 +91,13 @@ def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
         fail(f"{os.fsdecode(path)}: {why}")
 
 
-def describe(report: Report, backup: str | None = None) -> dict[str, Any]:
+def describe(report: Report) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "files": report.files,
         "compacted": report.compacted,
         **report.gain._asdict(),
         "skipped_packs": report.skipped_packs,
-        "affects_backups": report.affects_backups,
-        "backup": backup,
         "failed": report.failed,
         "failures": [{"path": path, "why": why} for path, why in report.failures],
     }

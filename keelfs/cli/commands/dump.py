@@ -9,13 +9,13 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin.backup import dump_file
+from keelfs.admin.dump import dump_file
 from keelfs.admin_client import asked
 from keelfs.base.console import command, emit_fields, emit_json, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.terminal import byte_progress
-from keelfs.cli.commands.loaded_data import require_data
+from keelfs.cli.commands.loaded_data import require_data, tell_detached
 from keelfs.cli.commands.shared_options import AdminOption, AdoptVolumeOption, ForceAdoptOption, JsonOption, NewVolumeArgument
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.target import volume_path
@@ -79,7 +79,7 @@ def load(
     as_json: JsonOption = False,
 ) -> None:
     """Create a volume from a dump. After an interruption, repeat the command to continue."""
-    from keelfs.admin.backup.volume_load import load as load_volume
+    from keelfs.admin.dump.volume_load import load as load_volume
     from keelfs.cli.commands.volume import describe
 
     name = VolumeUrl.parse(url).volume
@@ -98,4 +98,5 @@ def load(
             f"volume {name} is ready, with {done.nodes} files and directories; "
             f"mount it with: {command('mount', url)} MOUNTPOINT"
         )
+    tell_detached(done.detached)
     require_data(url, admin_at)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from keelfs.protos.admin_pb2 import SlicesInUsePiece
 
 _MEANING = {
-    "live": "used by a file",
+    "live": "used by a file, a snapshot or a backup",
     "queued": "deleted data; clients remove it soon",
     "writing": "a client may still add it to a file",
     "young": "unused, and younger than --older-than",
@@ -68,7 +68,9 @@ def gc(
             raise ClientError(f"volume {volume.name} is being destroyed; `keelfs volume destroy` removes its objects")
 
         def metadata(origin: int) -> Needed:
-            return needed(_shown(client.slices_in_use(volume.name)))._replace(origin=origin)
+            found = needed(_shown(client.slices_in_use(volume.name)))
+            # Afterwards, so that a backup which has lost its snapshot meanwhile counts here.
+            return found._replace(origin=origin, kept_below=client.kept_for_backups(volume.name))
 
         objects = VolumeSettings.parse(volume.settings_json).objects(volume.name)
         # A volume that is being loaded does not have all its slices yet.

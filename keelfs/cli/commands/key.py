@@ -98,7 +98,7 @@ def _change(url: str, admin_at: str, *, enables: bool, reencrypt: bool) -> None:
     rewrite = ["compact", str(VolumeUrl(VolumeUrl.parse(url).addresses, name, b"")), "--reencrypt"]
     if reencrypt:
         log = runtime_dir() / f"reencrypt-{name}.log"
-        pid = start_in_background([*rewrite, *(["--admin", admin_at] if admin_at else [])], log, overriding_environment())
+        pid = start_in_background(rewrite, log, overriding_environment())
         say(f"process {pid} rewrites the data (log {log}); to see what is left: {command(*rewrite, '--dry-run')}")
     elif enables:
         say(f"existing data stays plain; to encrypt it, run this with the key: {command(*rewrite)}")

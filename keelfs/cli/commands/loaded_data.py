@@ -1,4 +1,4 @@
-"""What `keelfs volume load` and `keelfs volume backup restore` do last: check that the store has the new volume's data."""
+"""What `keelfs volume load` and `keelfs backup restore` do last: check that the store has the new volume's data."""
 
 from __future__ import annotations
 
@@ -16,6 +16,13 @@ from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:
     from keelfs.admin.fsck.findings import Findings
+
+
+def tell_detached(volumes: list[str]) -> None:
+    """Say which junctions a copy lacks."""
+    if volumes:
+        say(f"its junctions are empty directories, so that it cannot change these volumes: {', '.join(volumes)}")
+        say(f"attach one again with: {command('volume', 'attach', 'VOLUME', 'PATH')}")
 
 
 def require_data(url: str, admin_at: str) -> None:

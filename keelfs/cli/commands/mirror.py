@@ -331,6 +331,8 @@ def promote(
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
             _claim_objects(client.of_group(group), force=force)
+        if reply.store:
+            _back_up_here(client, reply.store)
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
         return
@@ -341,6 +343,18 @@ def promote(
         "all changes that the source acknowledged" if done.complete else f"all changes up to index {done.index} of its source"
     )
     say(f"the cluster owns its data now (epoch {done.epoch}), with {kept}")
+
+
+def _back_up_here(client: AdminClient, store: str) -> None:
+    """Move the backups to the mirror's own store, because the source's may be lost with its site. The recovery key stays."""
+    try:
+        if (settings := client.backup_settings()).store:
+            client.set_backups(store, settings.secret)
+            say(f"its backups go to {store} now, with the same recovery key")
+    except ClientError as error:
+        say(
+            f"warning: its backups still go to the source's store: {error}. Run: {command('backup', 'setup', '--store', store)}"
+        )
 
 
 def _claim_objects(client: AdminClient, *, force: bool) -> None:

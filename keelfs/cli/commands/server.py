@@ -106,9 +106,9 @@ class JobOptions:
     verify_interval: Annotated[
         str, typer.Option(help="The time in which the nodes of a cluster compare all keys once; 0 = never.")
     ] = "6h"
-    backup_check: Annotated[
-        str, typer.Option(help="How often to check whether a backup of a volume's metadata is due; 0 = never.")
-    ] = "10m"
+    rehearsal_interval: Annotated[
+        str, typer.Option(help="How often the leader rehearses a restore from the backups; 0 = never.")
+    ] = "1d"
     copy_rate: Annotated[
         str, typer.Option(help="On a mirror with its own store: largest copy rate in bytes per second; 0 = no limit.")
     ] = "0"
@@ -118,7 +118,8 @@ class JobOptions:
         return replace(
             config,
             verify_interval_s=parse_duration(self.verify_interval),
-            backup_command=(*_KEELFS, "volume", "backup", "run", "--json"),
+            rehearsal_interval_s=parse_duration(self.rehearsal_interval),
+            rehearsal_command=(*_KEELFS, "backup", "verify", "--scheduled"),
             copy_command=copy_command(self.copy_rate),
         )
 
@@ -154,7 +155,7 @@ def server(
             statistics=defaults.statistics,
             dashboard_command=(*_KEELFS, "cluster", "dashboard") if dashboard else (),
         )
-        code = _serve(_with_own_certificates(config), ready, parse_duration(jobs.backup_check), metrics)
+        code = _serve(_with_own_certificates(config), ready, metrics)
     except ServerError as error:
         ready.fail(str(error))
         raise ClientError(str(error), exit_code=error.exit_code) from error
@@ -198,14 +199,12 @@ def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
     )
 
 
-def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: str) -> int:
+def _serve(config: ServerConfig, ready: Ready, metrics: str) -> int:
     """Run the server until it ends, and return its exit code. Raises ServerError."""
-    from keelfs.admin.backup.backup_rounds import Rounds
     from keelfs.admin.node.bucket_keys import BucketKeys
     from keelfs.admin.node.group_servers import GroupServers
     from keelfs.metaserver.server import serve
 
-    rounds: list[Rounds] = []
     groups = GroupServers(config, sys.argv[1:], metrics, ready.tell)
     measured = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
 
@@ -218,17 +217,10 @@ def _serve(config: ServerConfig, ready: Ready, backup_check_s: float, metrics: s
         _tell_clients(config, addresses)
         if config.group != 1 or not groups.has_further:
             ready.tell()
-        if backup_check_s:
-            tls = {"CA": config.tls.ca, "CERT": config.tls.cert, "KEY": config.tls.key} if config.tls is not None else {}
-            environment = os.environ | {f"KEELFS_TLS_{name}": os.path.abspath(file) for name, file in tls.items()}
-            environment.pop("NOTIFY_SOCKET", None)
-            rounds.append(Rounds(backup_check_s, config.advertise_admin or addresses.admin, environment))
 
     try:
         return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, beside)
     finally:
-        for one in rounds:
-            one.stop()
         groups.close()
 
 
@@ -242,7 +234,7 @@ def configured(data: Path, given: dict[str, str], insecure: bool | None) -> Serv
 
     if os.path.exists(data / UNFINISHED_NAME):  # if the directory cannot be read, the server reports it
         raise ClientError(
-            f"{data} holds a partly restored state image; repeat 'keelfs cluster image restore', or use an empty directory"
+            f"{data} holds a restore that has not ended; repeat 'keelfs backup restore', or use an empty directory"
         )
     known = node_settings.read(data)
     site = settings()

@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from keelfs.base.console import emit_json, emit_table, say, show, size_text
+from keelfs.base.console import emit_json, emit_table, say, show, show, size_text
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.shared_options import CrossOption, JsonOption
@@ -182,7 +182,8 @@ def schedule(
     if as_json:
         emit_json({"path": target, **kept})
     else:
-        say(f"the schedule of {target} keeps these snapshots: {counts}" if counts else f"{target} has no schedule")
+        text = f"the schedule of {target} keeps these snapshots: {counts}" if counts else f"{target} has no schedule"
+        (say if is_change else show)(text)
 
 
 def _row(one: Snapshot) -> tuple[str, ...]:

@@ -12,9 +12,10 @@ from google.protobuf.message import Message
 
 from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.certificate_use import CaUse
-from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict, VolumeBackup
+from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict
+from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
-from keelfs.base.console import age_text, counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
+from keelfs.base.console import counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
@@ -60,7 +61,7 @@ def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
         "problems": [asdict(one) for one in verdict.problems],
         "warnings": [asdict(one) for one in view.every_warning],
         "cas": [one._asdict() for one in view.cas],
-        "backups": [one._asdict() for one in view.every_backup],
+        "backups": [asdict(one) for one in view.every_backup],
     } | ({"groups": groups} if groups else {})
 
 
@@ -74,6 +75,7 @@ def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     facts["stores_lost"] = list(reply.stores_lost)
     facts["cas_trusted"] = list(reply.cas_trusted)
     facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
+    facts["backup"] = _fields(reply.backup) if reply.HasField("backup") else None
     for name in ("sessions", "quarantines", "backups", "set_aside"):
         facts[name] = [_fields(one) for one in getattr(reply, name)]
     facts["stalls"] = [_fields(one.stall) | {"age_s": one.age_s} for one in reply.stalls]
@@ -159,7 +161,7 @@ def status(
     if reply.role != SINGLE:
         emit_table("", _NODE_COLUMNS, map(_row, view.nodes))
     _tell_format(view.nodes)
-    _show_backups(view.backups)
+    _show_backups(view.every_backup)
     _show_cas(view.cas)
     show_server(reply)
     for node in view.nodes:
@@ -250,16 +252,13 @@ def _show_cas(cas: Sequence[CaUse]) -> None:
         emit_table("", ("CA", "trusted by", "used by nodes", "used by sessions"), rows)
 
 
-def _show_backups(backups: Iterable[VolumeBackup]) -> None:
-    """The age of each volume's last backup."""
-    rows = [
-        (one.volume, f"{age_text(one.age_s)} ago" if one.last_s else "none yet", one.error or ("late" if one.late else ""))
-        for one in backups
-    ]
+def _show_backups(volumes: Iterable[VolumeProtection]) -> None:
+    """What each volume would lose with the servers."""
+    rows = [(one.volume, one.server_loss_text, one.rehearsed_text, one.earlier_text, one.error) for one in volumes]
     if len(rows) > _BACKUPS_SHOWN:
-        rows.sort(key=lambda row: not row[2])
+        rows.sort(key=lambda row: not row[-1])
     if rows:
-        emit_table("", ("volume", "last backup", "note"), rows[:_BACKUPS_SHOWN])
+        emit_table("", ("volume", "lost with the servers", "rehearsed", "last earlier backup", "note"), rows[:_BACKUPS_SHOWN])
     if len(rows) > _BACKUPS_SHOWN:
         show(f"and {counted(len(rows) - _BACKUPS_SHOWN, 'more volume', 'more volumes')}; --json lists all")
 

@@ -20,7 +20,6 @@ from keelfs.base.console import (
     emit_json,
     emit_table,
     say,
-    second_text,
     size_text,
     time_text,
 )
@@ -86,8 +85,6 @@ def _show(volume: admin_pb2.Volume, as_json: bool) -> None:
     sizes = {"bytes_used", "trash_bytes", "capacity_bytes", "block_bytes", "inline_bytes"}
     flat = {**{k: v for k, v in facts.items() if k != "settings"}, **facts["settings"]}
     flat = {"created" if k == "created_ns" else k: time_text(v) if k == "created_ns" else v for k, v in flat.items()}
-    if last_s := flat.pop("backup_last_s", 0):
-        flat["last backup"] = second_text(last_s)
     if encryption := flat.get("encryption"):
         data_keys = counted(len(encryption["data_keys"]), "data key", "data keys")
         flat["encryption"] = f"AES-256-GCM, volume key {encryption['key_id']}, {data_keys}"
@@ -129,6 +126,7 @@ def format_volume(
     as_json: JsonOption = False,
 ) -> None:
     """Create a volume. The credentials of its object store come from the environment. With a key, it is encrypted."""
+    from keelfs.admin.stores import backup_setup
     from keelfs.admin.volume.formatting import create_volume
 
     target = VolumeUrl.parse(url)
@@ -147,6 +145,7 @@ def format_volume(
         wanted["compression"] = compression
     with asked(url, admin_at) as client:
         made = create_volume(client, target.volume, wanted, group=group)
+        backup_setup.set_up_unless_set(client, store)
     if as_json:
         emit_json(describe(made))
     else:
@@ -200,9 +199,11 @@ def set_volume(
         str, typer.Option(help="Largest number of inodes; 0 = as the capacity implies.", rich_help_panel=_LIMITS)
     ] = "",
     backup_interval: Annotated[
-        str, typer.Option(help="Time between backups of the metadata; 0 = no backups.", rich_help_panel="Backups")
+        str, typer.Option(help="Time between earlier backups; 0 = keep only the latest state.", rich_help_panel="Backups")
     ] = "",
-    backups: Annotated[int | None, typer.Option(min=1, help="Number of backups to keep.", rich_help_panel="Backups")] = None,
+    backups: Annotated[
+        int | None, typer.Option(min=1, help="Number of earlier backups to keep.", rich_help_panel="Backups")
+    ] = None,
     trash_days: Annotated[int | None, typer.Option(min=0, max=36500, help=_TRASH_HELP, rich_help_panel=_LIMITS)] = None,
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
@@ -356,7 +357,7 @@ def destroy_volume(
     admin_at: AdminOption = "",
     as_json: JsonOption = False,
 ) -> None:
-    """Delete a volume and its objects. This cannot be undone."""
+    """Delete a volume, its objects and its backups. This cannot be undone."""
     name = VolumeUrl.parse(url).volume
     if VolumeUrl.parse(url).subdir:  # in ZFS, `destroy VOLUME@NAME` deletes a snapshot
         why = f"{url} is only a part of volume {name}; use `keelfs snapshot delete` or `keelfs file remove`, or name the volume"
@@ -370,7 +371,7 @@ def destroy_volume(
             confirm(f"Destroy volume {name} with {inodes} inodes and {size_text(size)}?")
         foreign = _foreign(client, volume)
         reply = client.destroy_volume(name, force=force)
-    from keelfs.admin.backup.backup_rounds import stored
+    from keelfs.objects import sharing
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.purge import purge_volume
     from keelfs.objects.stores import open_store
@@ -384,11 +385,8 @@ def destroy_volume(
     else:
         removed = purge_volume(settings.store_url, objects, settings.uuid)
         with store_errors(), closing(open_store(settings.store_url)) as store:
-            if any(stored(store, volume)[:2]):
-                say(
-                    f"the lost volume's backups and data stay in {settings.store_url}; to remove them, restore one with "
-                    "--adopt, run `keelfs volume backup delete URL --adopted`, and destroy that volume"
-                )
+            if kept := [f"{prefix}/" for prefix in objects.owned() if sharing.last_shared(store, prefix)]:
+                say(f"objects below {', '.join(kept)} stay for a copy of the volume, or for the backups of a lost cluster")
     if as_json:
         emit_json({"name": name, "inodes": reply.inodes, "slices": reply.slices, "objects": removed})
     else:

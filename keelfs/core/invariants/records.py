@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.access import grant, grant_table
+from keelfs.core.cluster import backups, claims, formats, mirror, moves, succession
 from keelfs.core.cluster import catalog as groups
-from keelfs.core.cluster import claims, formats, mirror, moves, succession
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
 from keelfs.core.lock import locks
@@ -71,6 +71,10 @@ def _trash(key: bytes, value: bytes) -> object:
 def _about(key: bytes, value: bytes) -> object:
     if key == keys.MIRROR:
         return mirror.decode(value)
+    if key == keys.BACKUPS:
+        return backups.decode_settings(value)
+    if key == keys.REHEARSAL:
+        return backups.decode_rehearsal(value)
     if key in (keys.EPOCH, keys.FENCE):
         return succession.decode(value)
     number = codec.decode_counter(value)

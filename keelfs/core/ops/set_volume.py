@@ -29,9 +29,8 @@ from keelfs.core.txn import WriteTxn
 CHANGEABLE: Final = frozenset(
     {"acl", "backup_count", "backup_interval_s", "capacity_bytes", "capacity_inodes", "data_access", "durability", "trash_days"}
 )
-#: What commands record in the volume's settings: the results of its backups, and where its data is
-#: (keelfs/admin/stores/moving.py).
-NOTED: Final = frozenset({"backup_last_s", "backup_error", "store", "far_store", "slices_min", "store_lost"})
+#: What commands record in the volume's settings: where its data is (keelfs/admin/stores/moving.py).
+NOTED: Final = frozenset({"store", "far_store", "slices_min", "store_lost"})
 
 
 def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:

@@ -115,7 +115,7 @@ def _find(txn: ReadTxn, ctx: Context, op: DeleteSnapshot | HoldSnapshot) -> tupl
     if one is None or (ctx.session and one.scope is Scope.TASK):
         raise FsError(errno.ENOENT, "there is no such snapshot")
     if ctx.session and one.scope is Scope.BACKUP:
-        raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it; see `keelfs volume backup delete`")
+        raise FsError(errno.EPERM, "the snapshot belongs to a backup, and ends with it; see `keelfs backup delete`")
     value = txn.get(keys.inode(one.directory))
     inode = None if value is None else codec.decode_inode(one.directory, value)
     if op.cred.enforce and op.cred.uid:  # the entry that created the snapshot may have deleted its directory too

@@ -50,6 +50,8 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.put(key, grant_table.EMPTY)  # without the key, a revoked administrator would be back
         else:
             planned.delete(key)
+        if key == keys.BACKUPS:
+            notes.lost("the settings of backups could not be read; run `keelfs backup setup --store STORE` again")
         if prefix in _LOST:
             notes.lost(f"{_LOST[prefix]} could not be read ({_subject(key)})")
 

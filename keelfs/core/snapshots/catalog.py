@@ -81,7 +81,7 @@ class Head(NamedTuple):
     `hidden`: how many of `total` have another scope than USER.
 
     The head of ANYWHERE sums up the volume, with all scopes in `newest[0]`. It outlasts the snapshots, to keep `last_slot`.
-    Its `untracked` is the version of the last change that an incremental backup would miss."""
+    Its `untracked` is the version of the last change that saves no inode, and still calls for a new backup."""
 
     newest: tuple[int, ...] = (0, 0, 0)
     total: int = 0
@@ -263,7 +263,7 @@ def delete(txn: WriteTxn, one: Snapshot, version: int) -> None:
 
 
 def note_untracked(txn: WriteTxn, volume: int, version: int) -> None:
-    """Make the next backup a full one, because an increment would miss a change of this version."""
+    """Record a change of this version that saves no inode, so that the volume gets its next backup."""
     if (before := head(txn, volume, ANYWHERE)).total:
         txn.put(keys.snapshot_head(volume, ANYWHERE), encode_head(before._replace(untracked=version)))
 

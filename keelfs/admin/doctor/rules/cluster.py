@@ -22,8 +22,8 @@ _OFFSET_MAX_S: Final = 2.0
 
 def health(fact: facts.Health) -> Verdicts:
     view = fact.view
-    others = tuple([replace(one, backups=()) for one in view.others])
-    verdict = cluster_view.judge(replace(view, backups=(), others=others))  # they have a check of their own
+    others = tuple([replace(one, backups=None) for one in view.others])
+    verdict = cluster_view.judge(replace(view, backups=None, others=others))  # they have a check of their own
     for one in verdict.problems:
         silent = one.subject if one.kind is Kind.NODE_SILENT else None
         yield problem(one.text, one.advice, down=verdict.level is cluster_view.Level.DOWN, silent=silent)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from pathlib import Path
 
-    from keelfs.admin.backup.trial_load import TrialLoad
+    from keelfs.admin.dump.trial_load import TrialLoad
     from keelfs.protos.dump_frames import Frame
 
 STDIO: Final = "-"
@@ -135,6 +135,6 @@ def describe(name: str, *, verify: bool, advance: Callable[[int], None] = lambda
 def _trial(wanted: bool) -> contextlib.AbstractContextManager[TrialLoad | None]:
     if not wanted:
         return contextlib.nullcontext()
-    from keelfs.admin.backup.trial_load import TrialLoad  # imports the state machine, which only this needs
+    from keelfs.admin.dump.trial_load import TrialLoad  # imports the state machine, which only this needs
 
     return TrialLoad()

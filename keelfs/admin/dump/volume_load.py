@@ -2,7 +2,7 @@
 
 The objects stay where they are. Unless the dump's volume is gone and the new one adopts its objects, a note beside them
 says that two volumes need them (keelfs/objects/sharing.py). The note is written before any client can read the new volume.
-Adopted objects get a note too if the lost volume or an earlier adopter has backups, until those are deleted.
+Such a copy must change nothing outside itself, so its junctions become empty directories.
 """
 
 from __future__ import annotations
@@ -15,18 +15,19 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from keelfs.admin.backup import backups
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.core.inode import junctions
+from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.objects import sharing
 from keelfs.objects.object_store import store_errors
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
-from keelfs.protos.dump_pb2 import End, Header
+from keelfs.protos.dump_pb2 import Batch, End, Header
 
 PATIENCE_S: Final = 60.0
 _T = TypeVar("_T")
@@ -37,26 +38,45 @@ class Loaded(NamedTuple):
     volume: admin_pb2.Volume
     nodes: int
     skipped: int  # batches loaded by an earlier attempt
+    detached: list[str]  # the volumes to which it had junctions
 
 
 def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *, adopt: bool, force: bool = False) -> Loaded:
     """Create the volume. Raises ClientError; repeating the call continues where it stopped. `force`: adopt the objects even
     from a cluster that may still exist."""
-    batch = 0
+    batch, detached = 0, list[str]()
     begun: admin_pb2.LoadProgress | None = None
     for frame in frames:
         if begun is None:
             begun = _begin(client, frame, name, store, adopt, force)
             client = client.of_volume(name)
         elif frame.kind == dump_frames.BATCH:
+            message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= begun.batches:
-                _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, frame.message))
+                _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, message))
             batch += 1
         else:
             end = End.FromString(frame.message)
             finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
-            return Loaded(_patiently(finish), end.nodes, begun.batches)
+            return Loaded(_patiently(finish), end.nodes, begun.batches, detached)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
+
+
+def _without_junctions(message: bytes, targets: list[str]) -> bytes:
+    """A batch in which each junction is a plain directory. Adds the names of their volumes to `targets`."""
+    if junctions.TARGET not in message:
+        return message
+    try:
+        batch = Batch.FromString(message)
+    except DecodeError:
+        return message  # the server refuses it
+    for node in batch.nodes:
+        if node.flags & JUNCTION:
+            node.flags &= ~junctions.FLAGS
+            for one in [one for one in node.xattrs if one.name == junctions.TARGET]:
+                targets.append(junctions.decode_target(one.value))
+                node.xattrs.remove(one)
+    return batch.SerializeToString()
 
 
 def _patiently(call: Callable[[], _T]) -> _T:
@@ -85,12 +105,8 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             store_owner.require_unused(client, opened, owned, name, effort)
         begun = _patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt))
         settings = VolumeSettings.parse(begun.settings_json)
-        adopted = [one.prefix for one in settings.origins.values() if one.owned]
-        has_backups = backups.need_adopted(opened, settings.objects(name).prefix, adopted)
         for origin in settings.origins.values():
             if not origin.owned:
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
-            elif has_backups:  # the new volume writes below another prefix
-                sharing.declare(opened, origin.prefix, sharing.BACKUPS, sharing.EVERY_SLICE)
         store_owner.claim(client, client.volume(name), opened, store_owner.Effort.FORCED)  # `require_unused` has checked them
     return begun

@@ -1,0 +1,306 @@
+"""Rebuilds a cluster, or one of its Raft groups, in a data directory. Offline.
+
+    1. Refuse if the old cluster still answers.
+    2. Rebuild the state of each group.
+    3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
+    4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
+       another address. The server applies these entries at its first start, so its changelog continues the archive's.
+    5. Record the new cluster as the owner of each volume's objects.
+
+A file marks the directory until the end, and no server starts on it. After an interruption, the same command starts over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.backup.source import Source
+from keelfs.admin.backup.volume_restore import moved_store
+from keelfs.admin.node import group_directory, node_directory
+from keelfs.admin.node.node_directory import explained
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.stores import store_owner
+from keelfs.base.console import command
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.base.forked import Progress
+from keelfs.core import entry as ops
+from keelfs.core import keys, machine, numbers, reads
+from keelfs.core.cluster import backups, catalog, forks
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.model import Volume
+from keelfs.metaserver.backup.archive import ArchiveDamaged
+from keelfs.metaserver.replica import distances
+from keelfs.metaserver.replica.applier import Applier
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.settings import store_lost
+from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError
+from keelfs.objects.ownership import Owner
+from keelfs.objects.stores import open_store
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.raft.local import LocalReplicator
+
+_INSTEAD: Final = (
+    "Stop it for good first. To rehearse, use `keelfs backup verify`; to get files back, restore one volume into a running "
+    "cluster. --force goes on anyway, and makes the other cluster read-only"
+)
+_OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, "lost+found"})
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """`node`: None for a single server. `group`: only this Raft group; 0 = all. `until_ns`: a time of day; 0 = the latest
+    state. `force`: even if the old cluster may run, or a group has no backup."""
+
+    data: Path
+    node: NodeSettings | None = None
+    group: int = 0
+    until_ns: int = 0
+    force: bool = False
+
+
+@dataclass(slots=True)
+class Restored:
+    """`wall_ns`: the time of day of the last change, by Raft group. `remarks`: what the user should know. `problems`: what is
+    missing or does not work yet."""
+
+    wall_ns: dict[int, int] = field(default_factory=dict)
+    volumes: int = 0
+    remarks: list[str] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class _Data:
+    """Where a restored volume has its objects, and who owned them, by prefix. `trouble`: why that is not known."""
+
+    volume: Volume
+    url: str
+    is_moved: bool
+    owners: dict[str, Owner | None]
+    trouble: str = ""
+
+
+def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
+    """Raises ClientError and ObjectStoreError."""
+    archive, done = source.archive, Restored()
+    groups = [wanted.group] if wanted.group else sorted({FIRST, *[one.group for one in archive.bases()]})
+    if wanted.until_ns and not wanted.group:  # groups that were added later
+        groups = [one for one in groups if one == FIRST or _has_state(source, Target(one, until_ns=wanted.until_ns))]
+    if not wanted.force:
+        _require_abandoned(source, groups)
+    directories = _prepare(wanted, groups)
+    with contextlib.ExitStack() as stack:
+        replays, stores = dict[int, Replay](), _Stores(stack)
+        for group, directory in directories.items():
+            replays[group] = stack.enter_context(Replay(archive, Target(group, None, wanted.until_ns), directory, progress))
+            replays[group].run()
+            done.wall_ns[group] = replays[group].wall_ns
+        data = {group: [_data_of(source, one, it, stores) for it in _volumes(one)] for group, one in replays.items()}
+        if not wanted.force:
+            _require_stopped(wanted, list(replays.values()), [one for some in data.values() for one in some], stores)
+        for group, replay in replays.items():
+            changes = _changes(source, replay, data[group])
+            if group == FIRST and not wanted.group:
+                changes += _missing_groups(wanted, replay, groups, done)
+            asyncio.run(_log(directories[group], replay, changes, done))
+        for group, replay in replays.items():
+            _claim(wanted, directories[group], replay, data[group], stores, done)
+    for group in sorted(groups, reverse=True):  # the server starts on the first group's directory
+        node = wanted.node and group_directory.settings(wanted.node, group)
+        node_directory.finish_restore(directories[group], node)
+    return done
+
+
+def _has_state(source: Source, target: Target) -> bool:
+    try:
+        return bool(bases_for(source.archive, target))
+    except ArchiveDamaged:
+        return False
+
+
+def _require_abandoned(source: Source, groups: Sequence[int]) -> None:
+    if ending := source.archive.ending():
+        raise ClientError(f"these backups are not the cluster's newest: {ending}. Restore those, or add --force")
+    for group in groups:
+        for base in source.archive.bases(group)[-1:]:
+            with contextlib.suppress(ArchiveDamaged):  # the replay reports it
+                about = source.archive.describe_base(base)
+                if address := store_owner.answering(about.admins, about.cluster_id):
+                    raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
+
+
+def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_Data], stores: _Stores) -> None:
+    if not wanted.until_ns and any(one.has_more() for one in replays):
+        raise ClientError(f"the backups have grown during the restore, so their cluster still runs. {_INSTEAD}")
+    own = {node_directory.cluster_id(group_directory.path(wanted.data, group)) for group in _groups_of(replays)}
+    owners = {
+        (owner.cluster, owner.admins): (owner, prefix, one.url)
+        for one in data
+        for prefix, owner in one.owners.items()
+        if owner is not None and owner.cluster not in own and owner.volume == _settings(one.volume).uuid
+    }
+    for owner, prefix, url in owners.values():
+        if store_owner.may_live(owner, stores.get(url)):
+            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run. {_INSTEAD}")
+
+
+def _groups_of(replays: Sequence[Replay]) -> list[int]:
+    return [catalog.own_group(one.store) for one in replays]
+
+
+def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
+    """Make the directory of each group an empty one with an identity."""
+    data = wanted.data
+    if wanted.node is not None:
+        node_directory.check_settings(data, wanted.node)
+    with explained(data):
+        if not wanted.group:
+            if (data / group_directory.STARTED).exists():
+                why = f"{data} is not empty: it has Raft groups. Use an empty directory, or restore one group with --group"
+                raise ClientError(why, exit_code=ExitCode.USAGE)
+            node_directory.begin_restore(data)
+            shutil.rmtree(data / group_directory.GROUPS, ignore_errors=True)
+        elif wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
+            (data / node_directory.UNFINISHED_NAME).touch()  # so that the directory counts as empty
+        directories = {group: group_directory.path(data, group) for group in groups}
+        for directory in directories.values():
+            node_directory.begin_restore(directory)
+            for name in ("wal", "changelog"):
+                shutil.rmtree(directory / name, ignore_errors=True)
+    return directories
+
+
+class _Stores:
+    """Opens each store once."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self._stack = stack
+        self._opened: dict[str, ObjectStore] = {}
+        self.failed: dict[str, str] = {}  # why, by URL
+
+    def get(self, url: str) -> ObjectStore:
+        """Raises ObjectStoreError."""
+        if url not in self._opened:
+            self._opened[url] = self._stack.enter_context(contextlib.closing(open_store(url, create=False)))
+        return self._opened[url]
+
+
+def _volumes(replay: Replay) -> Iterator[Volume]:
+    return (one for one in reads.volumes(replay.store) if one.is_live and not catalog.is_outdated(replay.store, one.id))
+
+
+def _settings(volume: Volume) -> VolumeSettings:
+    return VolumeSettings.parse(volume.settings_json)
+
+
+def _data_of(source: Source, replay: Replay, volume: Volume, stores: _Stores) -> _Data:
+    settings, moved = _settings(volume), moved_store(source, replay.store, volume)
+    url = moved or settings.store_url
+    if url not in stores.failed:  # thousands of volumes must not each wait for it
+        try:
+            owners = {prefix: ownership.read(stores.get(url), prefix) for prefix in settings.objects(volume.name).owned()}
+            return _Data(volume, url, bool(moved), owners)
+        except ObjectStoreError as error:
+            stores.failed[url] = str(error)
+    return _Data(volume, url, bool(moved), {}, stores.failed[url])
+
+
+def _changes(source: Source, replay: Replay, data: Sequence[_Data]) -> list[ops.Op]:
+    """The operations of step 4."""
+    used = [min(owner.next_slice, forks.FLOOR_MAX) for one in data for owner in one.owners.values() if owner is not None]
+    ahead = max(max(used, default=0) - numbers.counter(replay.store, keys.NEXT_SLICE), 0)  # of an earlier restore
+    changes: list[ops.Op] = [ops.SkipNumbers(distances.of_fork(), is_fork=True), ops.SkipNumbers(ahead)]
+    settings = backups.settings(replay.store)
+    if settings is not None and settings.archive == source.archive.id and settings.store != source.url:
+        changes.append(replace(settings, store=source.url).op())
+    for one in data:
+        changed = {"store": one.url} if one.is_moved else {}
+        if store_lost(one.volume.settings_json) and _is_own(one):
+            changed["store_lost"] = ""
+        changes += [ops.SetVolume(one.volume.id, json.dumps(changed))] if changed else []
+    return changes
+
+
+def _missing_groups(wanted: Wanted, first: Replay, restored: Sequence[int], done: Restored) -> list[ops.Op]:
+    """Make the catalog agree with the restored groups. A group is younger than the first one's backup, or the reverse, if it
+    was added in the last seconds, or if the backups of one group were failing."""
+    known, founder = {one.number: one for one in catalog.groups(first.store)}, node_directory.node_id(wanted.data)
+    changes: list[ops.Op] = []
+    for number in sorted(known.keys() - {*restored}):
+        if lost := [name for name, place in catalog.places(first.store) if place.group == number]:
+            why = f"Raft group {number} has no backup, so these volumes are lost: {', '.join(lost[:20])}"
+            if not wanted.force:
+                raise ClientError(f"{why}. Add --force to restore the others")
+            done.problems.append(why)
+        changes.append(ops.SetGroup(number, (), founder, draining=False))
+    if not known and len(restored) > 1:
+        changes += [ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", draining=False)]
+    return changes + [ops.SetGroup(one, (), "", draining=False) for one in restored if one != FIRST and one not in known]
+
+
+async def _log(directory: Path, replay: Replay, changes: Sequence[ops.Op], done: Restored) -> None:
+    store = replay.store
+    with explained(directory):
+        replicator = LocalReplicator(directory, Applier(store))
+        await replicator.start()
+        try:
+            steady_ns, volume_of = partial(machine.last_time, store), partial(machine.volume_of, store)
+            writes = Writes(replicator, steady_ns, wall_ns=time.time_ns, volume_of=volume_of)
+            for op in changes:
+                if (result := await writes.call(op)).errno:
+                    done.problems.append(f"a setting could not follow the restore: {result.detail}")
+        finally:
+            await replicator.stop()
+
+
+def _is_own(data: _Data) -> bool:
+    return bool(data.owners) and all(
+        one is not None and one.volume == _settings(data.volume).uuid for one in data.owners.values()
+    )
+
+
+def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data], stores: _Stores, done: Restored) -> None:
+    node = wanted.node and group_directory.settings(wanted.node, catalog.own_group(replay.store))
+    owner = Owner(
+        cluster=node_directory.cluster_id(directory),
+        volume="",
+        admins=node.told_admin if node is not None else "",
+        host=socket.gethostname(),
+        since_s=int(time.time()),
+        next_slice=numbers.counter(replay.store, keys.NEXT_SLICE),
+        archive=backups.archive_id(replay.store),
+    )
+    for one in data:
+        name, trouble = one.volume.name, one.trouble
+        done.volumes += 1
+        if one.is_moved:
+            done.remarks.append(f"volume {name} uses {one.url} now, in place of {_settings(one.volume).store_url}")
+        try:
+            for prefix in one.owners if _is_own(one) else ():
+                ownership.write(stores.get(one.url), prefix, replace(owner, volume=_settings(one.volume).uuid, name=name))
+        except ObjectStoreError as error:
+            trouble = str(error)
+        claim = command("volume", "claim", f"keel://SERVER/{name}")
+        if trouble:
+            done.problems.append(f"volume {name} is read-only, because its store fails: {trouble}. Then run: {claim}")
+        elif None in one.owners.values():
+            done.problems.append(
+                f"{one.url} has no record of volume {name}. Either the volume was destroyed later, and its data is gone, or "
+                "the store is incomplete; check it with `keelfs fsck`"
+            )
+        elif not _is_own(one):
+            done.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {claim}")

@@ -1,0 +1,156 @@
+"""Rehearses the restore of a Raft group in a temporary directory. It changes nothing in the store.
+
+It rebuilds the latest state, compares it with the live one key by key, and checks it and its objects as fsck does. Of each
+earlier backup, it checks that a base and the log lead to it. Their data is part of the state, as that of snapshots.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.fsck import run as fsck
+from keelfs.admin.fsck.findings import Findings
+from keelfs.admin.fsck.source import LiveCluster, View
+from keelfs.admin_client import AdminClient, admin
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import Progress
+from keelfs.core import reads
+from keelfs.core.entry import Repair
+from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, chain
+from keelfs.metaserver.store import marks
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import admin_pb2
+
+_DIGEST_S: Final = 600.0  # for each range of keys
+_NAMED_MAX: Final = 5
+
+
+@dataclass(slots=True)
+class Rehearsed:
+    """`wall_ns`: the time of day of the last change. `errors`: what a restore would lack. `warnings`: what was not checked, or
+    may do harm later."""
+
+    group: int
+    wall_ns: int = 0
+    volumes: int = 0
+    inodes: int = 0
+    objects: int = 0
+    earlier_backups: int = 0
+    is_compared: bool = False
+    errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
+    """`live`: the client of that group, if the cluster runs. Raises ClientError and ObjectStoreError if there is no result."""
+    found, target = Rehearsed(group), Target(group)
+    if live is not None:
+        live.run_backup("")
+    with (
+        tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
+        Replay(archive, target, Path(directory), progress) as replay,
+    ):
+        try:
+            bases = bases_for(archive, target)  # first, so that they are older than all marks
+            comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
+            replay.install(bases[:1])
+            comparison.look()
+            replay.advance(comparison.look)
+        except ArchiveDamaged as damage:
+            found.errors.append(str(damage))
+        else:
+            found.wall_ns, found.is_compared = replay.wall_ns, live is not None
+            found.errors += comparison.errors()
+            check_state(replay.store, live, progress, found)
+    _check_earlier(archive, found)
+    return found
+
+
+def _marks(live: AdminClient) -> list[admin_pb2.DigestReply]:
+    """The digests of all ranges of keys, each at a later index. The archive has these indexes afterwards."""
+    found = [live.digest(live.mark_digest().index, _DIGEST_S)]
+    while found[-1].end:
+        found.append(live.digest(live.mark_digest(found[-1].index, found[-1].end).index, _DIGEST_S))
+    live.run_backup("", whole_log=True)
+    return found
+
+
+class _Comparison:
+    """Digests each range of keys when the replay reaches the state in which the cluster has digested it."""
+
+    def __init__(self, store: LayeredStore, wanted: list[admin_pb2.DigestReply]) -> None:
+        self._store = store
+        self._wanted = deque(wanted)
+        self._after = b""
+        self._differing = 0
+
+    def look(self) -> None:
+        while self._wanted and self._wanted[0].chain == self._store.digest:
+            live = self._wanted.popleft()
+            with contextlib.closing(self._store.view()) as view:
+                own = marks.digest_of(view, marks.KeyRange(self._after, keys=live.keys if live.end else None))
+            self._after, self._differing = own.end, self._differing + (own.state != live.state)
+
+    def errors(self) -> list[str]:
+        if self._wanted:
+            return ["the log in the store ends before the cluster's latest changes"]
+        return ["the restored state differs from the live one; run `keelfs cluster verify`"] if self._differing else []
+
+
+class _Restored:
+    """Implements fsck's Source."""
+
+    is_current = True
+
+    def __init__(self, store: LayeredStore, live: AdminClient | None) -> None:
+        self._store = store
+        self._live = live
+
+    @contextlib.contextmanager
+    def view(self, progress: Progress) -> Iterator[View]:
+        yield View(self._store, self._store.index_applied)
+
+    def held_now(self, slices: set[int], progress: Progress) -> set[int]:
+        return slices if self._live is None else LiveCluster(self._live, partial(admin)).held_now(slices, progress)
+
+    def carry_out(self, op: Repair) -> None:
+        raise ClientError("a backup cannot be repaired")
+
+
+def check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
+    """Check a restored state and its objects. Raises ClientError."""
+    findings = fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
+    found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
+    found.warnings += findings.trouble[:_NAMED_MAX]
+    if findings.counts:
+        found.errors.append(_summary(findings))
+
+
+def _summary(findings: Findings) -> str:
+    first = findings.found[0]
+    example = f"{first.text}, of {first.paths[0]}" if first.paths else first.text
+    return f"{findings.counts.total()} errors in the restored state, such as: {example}; `keelfs fsck` lists them all"
+
+
+def _check_earlier(archive: Archive, found: Rehearsed) -> None:
+    listed = [one for one in archive.volumes()[1] if one.group == found.group]
+    bases, segments = archive.bases(found.group), archive.segments(found.group)
+    ends = {one: chain(one.at, [it for it in segments if it.timeline == one.timeline])[-1:] for one in bases}
+    broken = []
+    for one in listed:
+        base = retention.base_for(bases, one)
+        if base is None or max([base.at, *[last.last for last in ends[base]]]) < one.at:
+            broken.append(one)
+    found.earlier_backups = len(listed)
+    if broken := [one for one in broken if one in archive.volumes(one.uuid)[1]]:  # the others have expired meanwhile
+        names = ", ".join(f"{one.name} of volume {one.uuid}" for one in broken[:_NAMED_MAX])
+        found.errors.append(f"the store lacks the metadata of {len(broken)} earlier backups; delete them: {names}")

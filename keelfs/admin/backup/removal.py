@@ -1,0 +1,52 @@
+"""Deletes the whole archive of a cluster that no longer writes to it."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+from keelfs.admin.backup.source import backups
+from keelfs.admin_client import admin
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged
+from keelfs.objects import sharing
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.stores import open_store
+
+_ASK_S: Final = 3.0
+
+
+def require_unused(archive: Archive) -> None:
+    """Raise ClientError if the archive's cluster answers, and does not say that it has another one."""
+    for base in [] if archive.ending() else archive.bases(1)[-1:]:
+        with contextlib.suppress(ArchiveDamaged):
+            addresses = archive.describe_base(base).admins.split(",")
+            try:
+                with admin(addresses, _ASK_S) as client:
+                    is_used = client.backup_settings().archive == archive.id
+            except ClientError as error:
+                is_used = error.exit_code != ExitCode.UNAVAILABLE
+            if is_used:
+                advice = "stop it, or run `keelfs backup setup --off` there"
+                raise ClientError(f"a cluster at {addresses[0]} may still write these backups; {advice}")
+
+
+def remove(archive: Archive) -> list[str]:
+    """Delete the archive. Whoever has adopted its volumes' objects may then delete them. Returns remarks for the user. Raises
+    ObjectStoreError."""
+    places = {(one.about.store, prefix) for one in backups(archive) for prefix in one.about.prefixes}
+    archive.destroy()
+    remarks = []
+    for url in sorted({url for url, _ in places}):
+        try:
+            with contextlib.closing(open_store(url, create=False)) as store:
+                kept = [prefix for at, prefix in places if at == url and sharing.is_borrowed(store, prefix, archive.id)]
+                for prefix in kept:
+                    sharing.withdraw(store, prefix, archive.id)
+            remarks += [f"`keelfs gc URL --delete` now frees the objects that only they kept in {url}"] if kept else []
+        except ObjectStoreError as error:
+            remarks.append(
+                f"warning: {url} may still keep objects for them: {error}. Delete VOLUME/shared/{archive.id}_* there"
+            )
+    return remarks

@@ -1,0 +1,179 @@
+"""Rebuilds the state of a Raft group from an archive: installs a base, and applies the log behind it.
+
+The server's own code applies each record, and the chain digest must then be the one that the cluster had. Nothing is skipped in
+silence: a gap or damage is an error, unless the caller has asked for a time before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from keelfs.admin.node.node_directory import explained
+from keelfs.base.console import say, size_text, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import Progress
+from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Segment, chain
+from keelfs.metaserver.changelog.block import inflate
+from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.applier import Applier, Proposal
+from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import changelog_pb2
+from keelfs.raft.offline.founding import STATE_NAME
+
+#: Changed keys in memory before a checkpoint.
+_KEYS: Final = 200_000
+#: An entry that failed in the cluster is in the log only if its operator has waived it.
+_WAIVED: Final = range(1 << 63)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A state of a Raft group: that of an earlier `backup`, that at the time of day `until_ns`, or else the latest."""
+
+    group: int
+    backup: Earlier | None = None
+    until_ns: int = 0
+
+
+def bases_for(archive: Archive, target: Target) -> list[Base]:
+    """The bases from which the log leads to the target, the best one first. Raises ClientError if there is none."""
+    bases = archive.bases(target.group)
+    if target.backup is not None:
+        best = retention.base_for(bases, target.backup)
+    elif target.until_ns:
+        best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
+    else:
+        best = max(bases, default=None)
+    if best is None:
+        when = f" from before {time_text(target.until_ns)}" if target.until_ns else " for this backup" * bool(target.backup)
+        raise ArchiveDamaged(f"{archive.store.url} has no state of Raft group {target.group}{when}")
+    return [one for one in reversed(bases) if one.timeline == best.timeline and one <= best]
+
+
+def _created_ns(archive: Archive, base: Base) -> float:
+    try:
+        return archive.describe_base(base).created_ns
+    except ArchiveDamaged:
+        return float("inf")
+
+
+class Replay:
+    """A Raft group's state in `directory`/state. `wall_ns`: the time of day of its last change, or else that of its base.
+    `about`: the base. Methods raise ClientError and ObjectStoreError. Must be closed."""
+
+    def __init__(self, archive: Archive, target: Target, directory: Path, progress: Progress) -> None:
+        self._archive = archive
+        self._target = target
+        self._directory = directory
+        self._progress = progress
+        self._base = Base(target.group, "", 0, "")
+        self.about = changelog_pb2.ArchivedBase()
+        self.wall_ns = 0
+        with explained(directory):
+            shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
+            self.store: Final = LayeredStore.open(directory / STATE_NAME)
+        self._applier = Applier(self.store, waived=_WAIVED)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.store.close()
+
+    def run(self) -> None:
+        """Reach the target, and make the state durable."""
+        self.install(bases_for(self._archive, self._target))
+        self.advance()
+
+    def install(self, bases: list[Base]) -> None:
+        """Begin with the first of these bases that is intact."""
+        for base in bases:
+            try:
+                self._install(base)
+                return
+            except ArchiveDamaged as damage:
+                if base == bases[-1]:
+                    raise ArchiveDamaged(f"{damage}. An earlier state may be intact; try --backup or --until") from damage
+                say(f"warning: {damage}; using an older base, and more of the log")
+
+    def _install(self, base: Base) -> None:
+        about = self._archive.describe_base(base)
+        if about.state_bytes > (free := shutil.disk_usage(self._directory).free):
+            needs = f"the metadata needs about {size_text(about.state_bytes)}, and {self._directory} has {size_text(free)} free"
+            raise ClientError(f"{needs}; use a larger disk (for a temporary copy, set TMPDIR)")
+        with self._progress("reading the base") as advance, explained(self._directory):
+
+            def chunks() -> Iterator[bytes]:
+                for chunk in self._archive.chunks(base, about):
+                    advance(len(chunk), about.state_bytes)
+                    yield chunk
+
+            asyncio.run(self._applier.install(base.at, about.digest, chunks()))
+        self._base, self.about, self.wall_ns = base, about, about.created_ns
+
+    def advance(self, on_record: Callable[[], None] = lambda: None) -> None:
+        """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
+        segments, rest = self._log()
+        try:
+            with self._progress("applying the log") as advance, explained(self._directory):
+                is_reached = self._apply(segments, advance, on_record)
+                self.store.checkpoint()
+        except ArchiveDamaged as damage:
+            raise self._broken(str(damage)) from damage
+        if is_reached:
+            return
+        if self._target.backup is not None or any(one.timeline == self._base.timeline for one in rest):
+            raise self._broken(f"the log of Raft group {self._target.group} has a gap after index {self.store.index_applied}")
+        if rest and not self._target.until_ns:
+            raise self._broken(f"Raft group {self._target.group} has a newer log, in timeline {rest[-1].timeline}, but no base")
+
+    def has_more(self) -> bool:
+        """Whether the store has a later state by now."""
+        return any(self._log()) or max(self._archive.bases(self._target.group)).timeline != self._base.timeline
+
+    def _log(self) -> tuple[list[Segment], list[Segment]]:
+        """The segments that continue the state, and those that lie beyond their end."""
+        at, timeline = self.store.index_applied, self._base.timeline
+        listed = self._archive.segments(self._target.group, self._base._replace(at=at))
+        segments = chain(at, [one for one in listed if one.timeline == timeline])
+        end = segments[-1].last if segments else at
+        return segments, [one for one in listed if (one.timeline, one.last) > (timeline, end)]
+
+    def _apply(self, segments: list[Segment], advance: Callable[[int, int], None], on_record: Callable[[], None]) -> bool:
+        """Returns whether an earlier target was reached."""
+        store, backup, total = self.store, self._target.backup, sum([one.stored.size for one in segments])
+        if backup is not None:
+            segments = [one for one in segments if one.after < backup.at]
+        for segment, archived in zip(segments, self._archive.read_segments(segments), strict=True):
+            for record in _records(archived, store.index_applied):
+                entry = log_format.decode_entry(record.index, record.payload)
+                if (backup is not None and record.index > backup.at) or 0 < self._target.until_ns < entry.wall_ns:
+                    return True
+                self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
+                if store.digest != record.digest:
+                    raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster; use its release")
+                self.wall_ns = entry.wall_ns or self.wall_ns
+                on_record()
+                if store.hot_keys > _KEYS:
+                    store.checkpoint()
+            advance(segment.stored.size, total)
+        return backup is not None and store.index_applied >= backup.at
+
+    def _broken(self, why: str) -> ArchiveDamaged:
+        before = time_text(self.wall_ns)[:19]
+        return ArchiveDamaged(
+            f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"
+        )
+
+
+def _records(segment: changelog_pb2.ArchivedSegment, after: int) -> Iterator[changelog_pb2.Record]:
+    for batch in segment.batches:
+        if batch.last > after:
+            raw = inflate(batch.records, batch.size) if batch.deflated else batch.records
+            yield from [one for one in changelog_pb2.Records.FromString(raw).records if one.index > after]

@@ -1,0 +1,147 @@
+"""Finds the archive that a command means, and the backups in it. If a name could mean two things, it shows both and asks."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+from keelfs.admin.stores import backup_setup
+from keelfs.base.console import command, second_text
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.client.volume_url import SCHEME
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Earlier, Latest, archives_in, chain
+from keelfs.objects.key_source import KeyUnusable
+from keelfs.objects.object_store import ObjectStore, store_errors
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2
+
+#: The name of the backup that follows the cluster continuously.
+LATEST = "latest"
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An archive, and the URL through which it was opened."""
+
+    archive: Archive
+    url: str
+
+
+class Backup(NamedTuple):
+    """A volume's latest state, or an earlier backup."""
+
+    entry: Latest | Earlier
+    about: admin_pb2.Backup
+
+    @property
+    def name(self) -> str:
+        return self.about.name or LATEST
+
+
+def is_store(text: str) -> bool:
+    """Whether an argument names an object store, and not a server or a path on a mount."""
+    return "://" in text and not text.startswith(SCHEME)
+
+
+@contextlib.contextmanager
+def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[Source]:
+    """The archive of a running cluster. Raises ClientError, also for errors of the store later."""
+    if not settings.store:
+        raise ClientError(f"this cluster makes no backups; set them up with: {command('backup', 'setup', '--store', 'STORE')}")
+    with _opened(settings.store) as store:
+        yield Source(Archive(store, settings.archive, settings.secret), settings.store)
+
+
+@contextlib.contextmanager
+def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[Source]:
+    """The only archive in a store, or that with the ID `cluster`. Raises ClientError, also for errors of the store later."""
+    with _opened(url) as store:
+        found = archives_in(store)
+        if not found:
+            why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
+            raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
+        if cluster not in found and (cluster or len(found) > 1):
+            lines = [f"  {name}  {_summary(store, name, key, key_file)}" for name, key in found.items()]
+            what = f"no backups of cluster {cluster}" if cluster else f"the backups of {len(found)} clusters"
+            raise ClientError("\n".join([f"{url} has {what}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
+        name = cluster or next(iter(found))
+        yield Source(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
+
+
+@contextlib.contextmanager
+def _opened(url: str) -> Iterator[ObjectStore]:
+    with store_errors("the store of the backups does not work"), contextlib.closing(open_store(url, create=False)) as store:
+        yield store
+
+
+def _summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None) -> str:
+    """What helps to recognize the cluster of an archive."""
+    try:
+        archive = Archive(store, name, backup_setup.read_key(key_name, key_file))
+        bases = archive.bases(1)
+        if not bases:
+            return "is empty"
+        about, ending = archive.describe_base(bases[-1]), archive.ending()
+        volumes = ", ".join(one.volume for one in archive.describe(archive.volumes()[0][:5]))
+        facts = f"at {about.admins}, last written {second_text(written_s(archive, 1))}, with {volumes or 'no volumes'}"
+        return f"{facts}; since then, {ending}" if ending else facts
+    except KeyUnusable:
+        return f"needs the recovery key {key_name}"
+    except ArchiveDamaged as damage:
+        return str(damage)
+
+
+def written_s(archive: Archive, group: int) -> int:
+    """When the latest state of a Raft group was written, in seconds since the epoch; 0 if there is none."""
+    for base in archive.bases(group)[-1:]:
+        log = chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])
+        return int(log[-1].stored.modified_s) if log else archive.describe_base(base).created_ns // 10**9
+    return 0
+
+
+def backups(archive: Archive, volume: str = "") -> list[Backup]:
+    """The backups of all volumes, or of those with this name or uuid. They come by volume, and then oldest first."""
+    latest, earlier = archive.volumes()
+    if volume:  # a name is only in the contents, and one entry for each volume tells it
+        samples: dict[str, Latest | Earlier] = {one.uuid: one for one in earlier}
+        samples.update({one.uuid: one for one in latest})
+        uuids = {
+            one.about.uuid for one in _described(archive, samples.values()) if volume in (one.about.volume, one.about.uuid)
+        }
+        latest, earlier = [one for one in latest if one.uuid in uuids], [one for one in earlier if one.uuid in uuids]
+    found = _described(archive, [*earlier, *latest])
+    times = {group: written_s(archive, group) for group in {one.group for one in latest}}
+    for one in found:
+        if isinstance(one.entry, Latest):
+            one.about.created_s = times[one.entry.group]
+    return sorted(found, key=lambda one: (one.about.volume, one.about.uuid))
+
+
+def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Backup]:
+    """Leaves out the entries that have expired meanwhile, and those that the cluster has not written."""
+    wanted = list(entries)
+    try:
+        return [Backup(*pair) for pair in zip(wanted, archive.describe(wanted), strict=True)]
+    except ArchiveDamaged:
+        if len(wanted) == 1:
+            return []
+        return _described(archive, wanted[: len(wanted) // 2]) + _described(archive, wanted[len(wanted) // 2 :])
+
+
+def chosen(source: Source, volume: str, name: str) -> Backup:
+    """One backup of the volume with this name or uuid. Raises ClientError unless exactly one fits."""
+    every = backups(source.archive, volume)
+    fitting = list({one.about.uuid: one for one in every if one.name == name}.values())
+    if not fitting:
+        what = f"no backup {name} of volume {volume}" if every else f"no volume {volume}"
+        why = f"the backups have {what}; see them with: {command('backup', 'list', source.url)}"
+        raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
+    if len(fitting) > 1:
+        lines = [f"  {one.about.uuid}  as of {second_text(one.about.created_s)}, in {one.about.store}" for one in fitting]
+        why = f"{len(fitting)} volumes are called {volume}; choose one by its uuid, with --volume:"
+        raise ClientError("\n".join([why, *lines]), exit_code=ExitCode.USAGE)
+    return fitting[0]

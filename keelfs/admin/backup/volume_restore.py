@@ -1,0 +1,133 @@
+"""Restores one volume beside the live one: rebuilds its Raft group's state in a temporary directory, and loads the volume from
+there, like a dump. The copy shares the objects, and deletes none of them."""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from keelfs.admin.backup.replay import Replay, Target
+from keelfs.admin.backup.source import Backup, Source
+from keelfs.admin.dump import volume_load
+from keelfs.admin.dump.volume_load import Loaded
+from keelfs.admin_client import AdminClient
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import Progress
+from keelfs.core import codec, keys, reads
+from keelfs.core.cluster import backups
+from keelfs.core.context import load_known
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
+from keelfs.core.snapshots.catalog import LEFT_OUT, Scope, marks
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.backup.archive import Earlier
+from keelfs.metaserver.replica import tree_dump
+from keelfs.objects import ownership
+from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import dump_frames
+from keelfs.protos.dump_frames import Frame
+
+
+class Restored(NamedTuple):
+    """`wall_ns`: the time of day of the state."""
+
+    loaded: Loaded
+    wall_ns: int
+
+
+def restore(source: Source, backup: Backup, until_ns: int, client: AdminClient, name: str, progress: Progress) -> Restored:
+    """Create the volume `name` in the client's cluster. `until_ns`: a time of day, in place of the latest state. Raises
+    ClientError and ObjectStoreError."""
+    earlier = backup.entry if isinstance(backup.entry, Earlier) else None
+    target = Target(backup.entry.group, earlier, until_ns)
+    _require_free(client, name)
+    with (
+        tempfile.TemporaryDirectory(prefix="keelfs-restore-") as directory,
+        Replay(source.archive, target, Path(directory), progress) as replay,
+    ):
+        replay.run()
+        if earlier is None and not until_ns:
+            replay.advance()  # a live volume goes on deleting data until the copy has marked it as shared
+        state = replay.store
+        volume = _with_uuid(state, backup.about.uuid)
+        txn = _Kept(state) if earlier is not None and not backup.about.ends_timeline else state
+        dump = hashlib.sha256(state.digest + backup.about.uuid.encode()).hexdigest()[:32]  # so that a repetition continues
+        try:
+            root = load_known(state, volume.root)
+            about = tree_dump.header(state, volume, root, path=b"", index=state.index_applied, cluster_id="", dump=dump)
+            walk = tree_dump.TreeWalk(txn, root)
+            with progress("creating the volume") as advance:
+
+                def frames() -> Iterator[Frame]:
+                    yield Frame(dump_frames.HEADER, about.SerializeToString())
+                    for batch in walk.batches():
+                        advance(len(message := batch.SerializeToString()), 0)
+                        yield Frame(dump_frames.BATCH, message)
+                    yield Frame(dump_frames.END, walk.end.SerializeToString())
+
+                store = _live_store(client, backup) or moved_store(source, state, volume)
+                return Restored(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns)
+        except (CorruptState, FsError) as error:
+            why = f"the volume was damaged when this backup was made ({error})"
+            raise ClientError(f"{why}; destroy volume {name} if it exists, and choose an earlier one with --backup") from error
+
+
+def moved_store(source: Source, txn: ReadTxn, volume: Volume) -> str:
+    """The URL of the source, if the volume had its data beside the backups, and that store has this other address now. Else
+    empty. Raises ObjectStoreError."""
+    settings, before = VolumeSettings.parse(volume.settings_json), backups.settings(txn)
+    if before is None or source.url == before.store or settings.store_url != before.store:
+        return ""
+    owner = ownership.read(source.archive.store, settings.objects(volume.name).prefix)
+    return source.url if owner is not None and owner.volume == settings.uuid else ""
+
+
+def _live_store(client: AdminClient, backup: Backup) -> str:
+    """Where the volume has its data now, if it is in the client's cluster. It may have moved since the backup."""
+    try:
+        settings = VolumeSettings.parse(client.volume(backup.about.volume).settings_json)
+    except ClientError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return ""
+    return (settings.previous_store or settings.store_url) if settings.uuid == backup.about.uuid else ""
+
+
+def _require_free(client: AdminClient, name: str) -> None:
+    """Refuse before the state is rebuilt, which may take minutes."""
+    try:
+        if not client.volume(name).loading:
+            raise ClientError(f"volume {name!r} exists; restore into a volume with another name", errno=errno.EEXIST)
+    except ClientError as error:
+        if error.errno != errno.ENOENT:
+            raise
+
+
+def _with_uuid(txn: ReadTxn, uuid: str) -> Volume:
+    for volume in reads.volumes(txn):
+        if volume.is_live and VolumeSettings.parse(volume.settings_json).uuid == uuid:
+            return volume
+    raise ClientError("the volume did not exist in its present Raft group at that time; choose an earlier backup with --backup")
+
+
+class _Kept:
+    """A ReadTxn without what an earlier backup's snapshot leaves out, and whose data it therefore does not keep."""
+
+    def __init__(self, txn: ReadTxn) -> None:
+        self._txn = txn
+        self.get = txn.get
+
+    def scan(self, prefix: bytes, /, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
+        pairs = self._txn.scan(prefix, after)
+        if prefix[:1] != keys.LISTING:
+            return pairs
+        if self._is_left_out(keys.number_at(prefix)):
+            return iter(())
+        return (pair for pair in pairs if not self._is_left_out(codec.entry_ino(pair[1])))
+
+    def _is_left_out(self, ino: int) -> bool:
+        return bool(marks(load_known(self._txn, ino)) & LEFT_OUT[Scope.BACKUP])

@@ -1,0 +1,1 @@
+"""Dumps: a volume's metadata as a file, and a new volume from such a file."""

@@ -1,0 +1,102 @@
+"""Sets up a cluster's backups, and keeps their recovery keys in files.
+
+A key's file is durable before the cluster learns the key. So no backup exists whose key nobody has.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from keelfs.admin.stores import store_owner
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import command, say
+from keelfs.base.directory_syncs import make_directory, sync_directory
+from keelfs.base.errors import ClientError
+from keelfs.base.exit_codes import ExitCode
+from keelfs.config import own_certificates
+from keelfs.objects.cipher import new_key
+from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
+from keelfs.protos import admin_pb2
+
+
+def usual_file(key_name: str) -> Path:
+    """Where this user keeps the recovery key with this ID, unless a command is told otherwise."""
+    return own_certificates.authority().with_name("recovery") / f"{key_name}.key"
+
+
+def read_key(key_name: str, file: Path | None) -> bytes:
+    """The recovery key with this ID, from `file` or else from its usual place. Raises KeyUnusable."""
+    if file is None and not os.path.exists(usual_file(key_name)):
+        raise KeyUnusable(
+            f"these backups need the recovery key {key_name}, which is not in {usual_file(key_name).parent}. `keelfs format` "
+            "or `keelfs backup setup` has written it to that directory on the machine where it ran; give it with --recovery-key"
+        )
+    source = KeySource(os.fspath(file or usual_file(key_name)))
+    for key in source.read():
+        if key_id(key) == key_name:
+            return key
+    raise KeyUnusable(f"{source} does not have the recovery key {key_name}, which these backups need; give another file")
+
+
+def save_key(key: bytes, file: Path | None) -> Path:
+    """Write a key durably to `file` or else to its usual place, unless it is there. Returns the file. Raises ClientError."""
+    path = file or usual_file(key_id(key))
+    try:
+        if os.path.lexists(path):
+            read_key(key_id(key), path)
+            return path
+        make_directory(path.absolute().parent)
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as opened:
+            opened.write(f"# KeelFS recovery key {key_id(key)}\n{key.hex()}\n")
+            opened.flush()
+            os.fsync(opened.fileno())
+        sync_directory(path.absolute().parent)
+    except OSError as error:
+        raise ClientError(
+            f"cannot write the recovery key to {path}: {error.strerror}; name a file with --recovery-key"
+        ) from error
+    return path
+
+
+def set_up(client: AdminClient, store: str, file: Path | None, *, unless_set: bool = False) -> admin_pb2.BackupSettings:
+    """Make the cluster write its backups to `store`, and tell the user what to keep. The key is that in `file` if it exists,
+    else the cluster's present one, else a new one. Raises ClientError."""
+    is_given = file is not None and os.path.lexists(file)
+    present = client.backup_settings().secret
+    key = KeySource(os.fspath(file)).read()[0] if file is not None and is_given else present or new_key()
+    path = save_key(key, file)
+    try:
+        made = client.set_backups(store, key, unless_set=unless_set)
+    except ClientError as error:
+        if error.errno and error.exit_code != ExitCode.UNAVAILABLE and not (is_given or present):
+            path.unlink()  # the cluster has refused, and so has never used it
+        raise
+    if made.secret == key:
+        say(f"the cluster's backups go to {made.store}")
+        say(f"a restore needs the recovery key {path}; keep a copy of it away from the servers and the store")
+        _record_in_stores(client)
+    elif not (is_given or present):  # another command was first
+        path.unlink()
+    return made
+
+
+def set_up_unless_set(client: AdminClient, store: str) -> None:
+    """Give a cluster backups in the store of its first volume. A failure is only reported, because the volume works."""
+    try:
+        if not client.backup_settings().is_set:
+            set_up(client, store, None, unless_set=True)
+    except ClientError as error:
+        say(
+            f"warning: this cluster has no backups: {error}. Then run: {command('backup', 'setup', 'SERVER', '--store', store)}"
+        )
+
+
+def _record_in_stores(client: AdminClient) -> None:
+    """Name the archive in the volumes' ownership records. Where that fails, the volume's next mount does it."""
+    with suppress(ClientError):
+        for volume in client.volumes():
+            if not volume.destroyed and not volume.loading:
+                with suppress(ClientError):
+                    store_owner.claim_at(client, volume)

@@ -1,0 +1,176 @@
+"""The administrative calls about backups (metaserver/backup/)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import secrets
+from collections.abc import Sequence
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core.cluster import backups
+from keelfs.core.cluster.backups import BackupSettings
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import Volume
+from keelfs.metaserver.admin.base_service import AdminPortService, answering
+from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.metaserver.backup.archiver import FAILURES, in_thread
+from keelfs.metaserver.backup.volume_backups import WAIT_S, plan_of
+from keelfs.metaserver.errors import AdminError, require_success
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.settings import check_store
+from keelfs.objects.key_source import key_id
+from keelfs.objects.stores import open_store
+from keelfs.protos import admin_pb2
+
+_log = get_logger(__name__)
+
+_STORE_S: Final = 20.0
+
+
+class BackupAdmin(AdminPortService):
+    """The part of AdminService about backups."""
+
+    @answering
+    async def GetBackups(self, request: admin_pb2.GetBackupsRequest, context: object) -> admin_pb2.BackupSettings:
+        await self._current()
+        return _told(backups.settings(self._txn))
+
+    @answering
+    async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.BackupSettings:
+        leader_state, catalog = self._leader_state(), self._original()
+        if not leader_state.owns_data():
+            raise AdminError(errno.EROFS, "mirror", "this cluster does not own its data; set up backups at the one that does")
+        async with leader_state.setting_backups:
+            await self._current()
+            before = backups.settings(self._txn)
+            if request.unless_set and before is not None:
+                return _told(before)
+            wanted = await self._prepare(request, before) if request.store else BackupSettings()
+            require_success(await leader_state.writes.call(wanted.op(), by=call.identity))
+        _log.info("backups are set up" if wanted.store else "backups are off", store=wanted.store, archive=wanted.archive)
+        reply = _told(wanted)
+        reply.groups_behind.extend(await catalog.unconfirmed())
+        if before is not None and before.archive not in ("", wanted.archive):
+            why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
+            with contextlib.suppress(*FAILURES):  # often that store is why the settings change
+                await asyncio.wait_for(in_thread(_end, before, why), WAIT_S / 2)
+        with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
+            await leader_state.archiver.flush(WAIT_S)
+        return reply
+
+    async def _prepare(self, request: admin_pb2.SetBackupsRequest, before: BackupSettings | None) -> BackupSettings:
+        """Test the store with this node's credentials, and create an archive there unless it has the present one."""
+        if self._resources.changelog is None:
+            raise AdminError(
+                errno.EOPNOTSUPP, "no-changelog", "backups need the changelog, and this node has --changelog-size 0"
+            )
+        if len(request.secret) != backups.KEY_BYTES:
+            raise AdminError(errno.EINVAL, "invalid", f"a recovery key has {backups.KEY_BYTES} bytes")
+        now_s = self._resources.time.clock_ns() // 10**9
+        new = BackupSettings(secrets.token_hex(8), check_store(request.store), request.secret, now_s)
+        try:
+            return await asyncio.wait_for(in_thread(_continued_or_created, before, new), _STORE_S)
+        except FAILURES as error:
+            raise AdminError(
+                errno.EIO,
+                "store-failed",
+                f"the leader cannot write backups to {new.store}: {str(error) or 'it does not answer'}. Every server needs the "
+                "store and its credentials (under systemd: in /etc/keelfs/meta-NAME.env)",
+            ) from error
+
+    @answering
+    async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.Backup:
+        leader_state = self._leader_state()
+        await self._reported(request.volume)
+        if not request.volume:
+            if request.whole_log:
+                leader_state.archiver.want_all()
+            await leader_state.archiver.flush()
+            return admin_pb2.Backup()
+        if not (volume := self._find(request.volume)).is_live:
+            raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is being loaded or destroyed")
+        return await leader_state.volume_backups.back_up(volume)
+
+    @answering
+    async def DeleteBackup(self, request: admin_pb2.Backup, context: object) -> admin_pb2.DeleteBackupReply:
+        if not (request.uuid.isascii() and request.uuid.isalnum()):
+            raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
+        if request.volume:
+            self._find(request.volume)  # refers to the Raft group that has the snapshot
+        await self._leader_state().volume_backups.delete(request.uuid[:64], request.name)
+        return admin_pb2.DeleteBackupReply()
+
+    @answering
+    async def KeptForBackups(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptForBackupsReply:
+        leader_state = self._leader_state()
+        await self._current()
+        below = await leader_state.volume_backups.current_kept_below(self._find(request.volume))
+        return admin_pb2.KeptForBackupsReply(slices_below=below)
+
+    @answering
+    async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
+        texts = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
+        require_success(await self._leader_state().writes.call(ops.NoteRehearsal(*texts), by=call.identity))
+        return admin_pb2.NoteRehearsalReply()
+
+
+def _told(settings: BackupSettings | None) -> admin_pb2.BackupSettings:
+    if settings is None:
+        return admin_pb2.BackupSettings()
+    return admin_pb2.BackupSettings(is_set=True, archive=settings.archive, store=settings.store, secret=settings.secret)
+
+
+def _continued_or_created(before: BackupSettings | None, new: BackupSettings) -> BackupSettings:
+    """The store may be the present one under another address."""
+    with contextlib.closing(open_store(new.store, create=False)) as store:
+        store.probe()
+        if before is not None and before.secret == new.secret and Archive(store, before.archive, before.secret).exists():
+            return BackupSettings(before.archive, new.store, before.secret, before.since_s)
+        Archive(store, new.archive, new.secret).create()
+        return new
+
+
+def _end(settings: BackupSettings, why: str) -> None:
+    with contextlib.closing(open_store(settings.store, create=False)) as store:
+        Archive(store, settings.archive, settings.secret).end(why)
+
+
+def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb2.BackupStatus:
+    """What the leader knows about its Raft group's backups, without the volumes."""
+    archiver, told = leader_state.archiver, admin_pb2.BackupStatus()
+    try:
+        settings, last = backups.settings(resources.store) or BackupSettings(), backups.rehearsal(resources.store)
+    except CorruptState as damage:
+        return admin_pb2.BackupStatus(error=f"{damage}; run `keelfs fsck --repair`")
+    if settings.store:
+        told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
+        told.since_s, told.lag_ms, told.error = settings.since_s, int(archiver.lag_s * 1000), archiver.error
+        told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
+        told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning
+    return told
+
+
+def of_volume(leader_state: LeaderState, volume: Volume) -> admin_pb2.VolumeBackup:
+    """What the leader knows about a volume's earlier backups."""
+    told = admin_pb2.VolumeBackup(volume=volume.name, error=leader_state.volume_backups.errors.get(volume.id, ""))
+    with contextlib.suppress(CorruptState):
+        told.interval_s = plan_of(volume).interval_s
+        if (last := leader_state.volume_backups.newest(volume)) is not None:
+            told.last_s = last.created_ns // 10**9
+    return told
+
+
+async def add_status(
+    told: admin_pb2.StatusReply, resources: ServerResources, leader_state: LeaderState, volumes: Sequence[Volume]
+) -> None:
+    """Add the backups to a leader's status. A mirror has none, because its source makes them."""
+    if leader_state.owns_data():
+        told.backup.CopyFrom(status_of(resources, leader_state))
+        told.backups.extend([of_volume(leader_state, one) async for one in paced(volumes) if one.is_live])

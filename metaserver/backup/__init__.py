@@ -1,0 +1,10 @@
+"""Backups: the leader keeps a copy of its Raft group's state in an object store (docs/internals/backups.md).
+
+archive.py          the objects in the store: their names, their encryption, and how to find a state in them
+retention.py        which backups expire, and which objects the others need
+archiver.py         uploads the changelog and the bases, and says which deleted data the store still refers to
+volume_backups.py   lists each volume in the store, and makes and expires its earlier backups
+rehearsals.py       runs `keelfs backup verify` on a schedule
+
+keelfs/admin/backup/ reads an archive: it restores and verifies.
+"""

@@ -1,0 +1,328 @@
+"""The backups of one cluster in an object store. All calls block.
+
+    _backups/clusters/ID                                       exists as long as the archive
+    _backups/ID/ended                                          the cluster no longer writes here, and why
+    _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE               describes a base: a state image. Written after its parts
+    _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER        the chunks of that image
+    _backups/ID/log/GROUP/TIMELINE/LAST_AFTER                  a segment: the changelog's records after one index, up to another
+    _backups/ID/volumes/UUID/latest_GROUP_CHECKSUM             a volume that the group's latest state has
+    _backups/ID/volumes/UUID/NAME_GROUP_TIMELINE_INDEX_SLICE   an earlier backup of that volume
+
+A *timeline* is one history of a Raft group. A restore, a recovery or a promotion begins the next one.
+
+Each object is compressed, and encrypted with a key of its own, which the recovery key wraps. Its name is authenticated with it.
+So whoever has only the store's keys can delete objects, but can neither read, forge nor exchange them.
+
+    MAGIC | ID of the recovery key, 8 bytes | wrapped key, 40 bytes | AES-256-GCM of: size u64 | zstd frame of a message
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import zlib
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import dropwhile, islice
+from typing import Final, NamedTuple, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from keelfs.base.errors import ClientError
+from keelfs.objects import cipher
+from keelfs.objects.compression import Compression, compress, decompress
+from keelfs.objects.key_source import key_id
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, Seekable
+from keelfs.protos import admin_pb2, changelog_pb2
+
+_M = TypeVar("_M", bound=Message)
+
+FOLDER: Final = "_backups"
+#: Parts and segments are closed at this size, before compression.
+OBJECT_BYTES: Final = 8 << 20
+#: No message is larger: the last record of a segment has at most 80 MiB.
+_MESSAGE_BYTES_MAX: Final = 128 << 20
+_MAGIC: Final = b"KEELBAK1"
+_KEY_AT: Final = len(_MAGIC) + 8
+_BODY_AT: Final = _KEY_AT + cipher.WRAPPED_BYTES
+_READ_AHEAD: Final = 16
+_DELETE_BATCH: Final = 1000
+
+_CLUSTER: Final = re.compile(rf"{FOLDER}/clusters/([0-9a-f]{{16}})")
+_TIMELINE: Final = r"\d{6}-[0-9a-f]{8}"
+_BASE: Final = re.compile(rf"(\d{{1,2}})/({_TIMELINE})/(\d{{20}})_([0-9a-f]{{8}})", re.ASCII)
+_SEGMENT: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})/(\d{{20}})_(\d{{20}})", re.ASCII)
+_LATEST: Final = re.compile(r"([0-9a-f]{1,64})/latest_(\d{1,2})_([0-9a-f]{8})", re.ASCII)
+_EARLIER: Final = re.compile(
+    rf"([0-9a-f]{{1,64}})/(\d{{8}}T\d{{6}}Z)_(\d{{1,12}})_(\d{{1,2}})_({_TIMELINE})_(\d{{1,20}})_(\d{{1,20}})", re.ASCII
+)
+
+
+class ArchiveDamaged(ClientError):
+    """An object is missing, or is not what the cluster wrote."""
+
+
+class Base(NamedTuple):
+    """The state of a Raft group at one index of a timeline. The nonce tells two uploads of it apart."""
+
+    group: int
+    timeline: str
+    at: int
+    nonce: str
+
+    @property
+    def path(self) -> str:
+        return f"{self.group}/{self.timeline}/{self.at:020}_{self.nonce}"
+
+
+class Segment(NamedTuple):
+    """The records after one index, up to another. Those of two leaders may overlap."""
+
+    timeline: str
+    after: int
+    last: int
+    stored: ObjectInfo
+
+
+class Latest(NamedTuple):
+    """Says that the latest state of a group has this volume. The checksum is that of the volume's description."""
+
+    uuid: str
+    group: int
+    checksum: str
+
+    @classmethod
+    def of(cls, about: admin_pb2.Backup) -> Latest:
+        return cls(about.uuid, about.group, f"{zlib.crc32(about.SerializeToString(deterministic=True)):08x}")
+
+    @property
+    def path(self) -> str:
+        return f"{self.uuid}/latest_{self.group}_{self.checksum}"
+
+
+class Earlier(NamedTuple):
+    """An earlier backup: a volume as of the index `at` of a timeline. Its own slices are all below `next_slice`. `number`
+    orders the backups of a volume, because `time` may come from a wrong clock."""
+
+    uuid: str
+    time: str
+    number: int
+    group: int
+    timeline: str
+    at: int
+    next_slice: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.time}_{self.number}"
+
+    @property
+    def path(self) -> str:
+        return f"{self.uuid}/{self.name}_{self.group}_{self.timeline}_{self.at}_{self.next_slice}"
+
+
+def timeline_after(others: Iterable[str], cluster_id: str) -> str:
+    """The name of a new timeline of the Raft cluster with this ID. It sorts behind the others."""
+    return f"{int(max(others, default='0')[:6]) + 1:06}-{_short(cluster_id)}"
+
+
+def is_timeline_of(timeline: str, cluster_id: str) -> bool:
+    return timeline.endswith(_short(cluster_id))
+
+
+def _short(cluster_id: str) -> str:
+    return f"{zlib.crc32(cluster_id.encode()):08x}"
+
+
+def chain(after: int, segments: Iterable[Segment]) -> list[Segment]:
+    """The segments that continue the index `after` without a gap, in order."""
+    found = []
+    for one in sorted(segments, key=lambda one: (one.after, -one.last)):
+        if one.after <= after < one.last:
+            found.append(one)
+            after = one.last
+    return found
+
+
+def archives_in(store: ObjectStore) -> dict[str, str]:
+    """The IDs of the archives in a store, each with the ID of its recovery key. Raises ObjectStoreError."""
+    found = filter(None, [_CLUSTER.fullmatch(info.key) for info in store.list(f"{FOLDER}/clusters/")])
+    return {one[1]: bytes(store.get(one[0], 0, _KEY_AT))[len(_MAGIC) :].hex() for one in found}
+
+
+class Archive:
+    """One archive. Methods raise ObjectStoreError, and those that read contents also ArchiveDamaged. Thread-safe."""
+
+    def __init__(self, store: ObjectStore, name: str, secret: bytes) -> None:
+        """`name`: the archive's ID. `secret`: the recovery key."""
+        self.store: Final = store
+        self.id: Final = name
+        self._secret = secret
+        self._root = f"{FOLDER}/{name}/"
+        self._record = f"{FOLDER}/clusters/{name}"
+
+    # --- the archive as a whole ---
+
+    def create(self) -> None:
+        self._put(self._record, changelog_pb2.ArchiveNote())
+
+    def exists(self) -> bool:
+        """Whether the store has this archive, with this recovery key."""
+        try:
+            self._get(self._record, changelog_pb2.ArchiveNote)
+        except ArchiveDamaged:
+            return False
+        return True
+
+    def end(self, why: str) -> None:
+        """Record that the cluster no longer writes here."""
+        self._put(f"{self._root}ended", changelog_pb2.ArchiveNote(text=why))
+
+    def ending(self) -> str:
+        """Why the cluster no longer writes here; empty if it has not said so."""
+        with suppress(ArchiveDamaged):
+            return self._get(f"{self._root}ended", changelog_pb2.ArchiveNote).text
+        return ""
+
+    def destroy(self) -> None:
+        """Delete all objects. What lists a backup goes first, and the archive's own record last, so this can be repeated."""
+        for folder in ("volumes/", "bases/", ""):
+            self._delete([info.key for info in self.store.list(self._root + folder)])
+        self._delete([self._record])
+
+    # --- bases ---
+
+    def bases(self, group: int = 0) -> list[Base]:
+        """The bases of one Raft group or of all, the oldest first. Only `describe_base` tells whether one is authentic."""
+        found = self._matching("bases/", f"{group}/" if group else "", _BASE)
+        return sorted(Base(int(one[1]), one[2], int(one[3]), one[4]) for one, _ in found)
+
+    def describe_base(self, base: Base) -> changelog_pb2.ArchivedBase:
+        return self._get(f"{self._root}bases/{base.path}", changelog_pb2.ArchivedBase)
+
+    def add_base(self, group: int, timeline: str, at: int, about: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]) -> Base:
+        """Upload a state image. Sets the size and the number of parts in `about`. Also raises what `chunks` raises."""
+        base = Base(group, timeline, at, secrets.token_hex(4))
+        for part in _parts(chunks):
+            about.stored_bytes += self._put(f"{self._root}parts/{base.path}/{about.parts}", part)
+            about.parts += 1
+        self._put(f"{self._root}bases/{base.path}", about)
+        return base
+
+    def chunks(self, base: Base, about: changelog_pb2.ArchivedBase) -> Iterator[bytes]:
+        """The chunks of a base's state image."""
+        names = (f"{self._root}parts/{base.path}/{number}" for number in range(about.parts))
+        for part in self._get_all(names, changelog_pb2.ArchivedPart):
+            yield from part.chunks
+
+    def remove_bases(self, group: int, kept: Sequence[Base]) -> None:
+        """Delete the other bases of a group, and the parts of abandoned uploads, as far as they are older than `kept`'s newest.
+        Also delete the segments before the first kept base of their timeline."""
+        newest = max(kept)
+        self._delete([f"{self._root}bases/{one.path}" for one in self.bases(group) if one < newest and one not in kept])
+        paths = {one.path for one in kept}
+        parts = [
+            (info.key.removeprefix(f"{self._root}parts/"), info) for info in self.store.list(f"{self._root}parts/{group}/")
+        ]
+        self._delete([info.key for path, info in parts if path < newest.path and path.rpartition("/")[0] not in paths])
+        firsts = {one.timeline: one.at for one in sorted(kept, reverse=True)}
+        older = [one for one in self.segments(group) if one.timeline <= newest.timeline]
+        self._delete([one.stored.key for one in older if one.last <= firsts.get(one.timeline, one.last)])
+
+    # --- the log ---
+
+    def segments(self, group: int, since: Base | None = None) -> list[Segment]:
+        """The segments of a group: all, or those that end behind a base, including those of later timelines."""
+        after = f"{group}/{since.timeline}/{since.at:020}~" if since is not None else ""
+        found = self._matching("log/", f"{group}/", _SEGMENT, after)
+        return [Segment(one[1], int(one[3]), int(one[2]), info) for one, info in found]
+
+    def add_segment(self, base: Base, after: int, records: changelog_pb2.ArchivedSegment) -> int:
+        """Upload the records behind the index `after`, on the timeline of `base`. Returns the size of the object."""
+        return self._put(f"{self._root}log/{base.group}/{base.timeline}/{records.batches[-1].last:020}_{after:020}", records)
+
+    def read_segments(self, segments: Iterable[Segment]) -> Iterator[changelog_pb2.ArchivedSegment]:
+        return self._get_all((one.stored.key for one in segments), changelog_pb2.ArchivedSegment)
+
+    # --- volumes ---
+
+    def volumes(self, uuid: str = "") -> tuple[list[Latest], list[Earlier]]:
+        """What the archive lists of one volume, or of all."""
+        latest, earlier = [], []
+        for info in self.store.list(f"{self._root}volumes/{uuid and f'{uuid}/'}"):
+            path = info.key.removeprefix(f"{self._root}volumes/")
+            if one := _LATEST.fullmatch(path):
+                latest.append(Latest(one[1], int(one[2]), one[3]))
+            elif one := _EARLIER.fullmatch(path):
+                earlier.append(Earlier(one[1], one[2], int(one[3]), int(one[4]), one[5], int(one[6]), int(one[7])))
+        return latest, sorted(earlier, key=lambda one: one.number)
+
+    def describe(self, entries: Iterable[Latest | Earlier]) -> Iterator[admin_pb2.Backup]:
+        return self._get_all((f"{self._root}volumes/{one.path}" for one in entries), admin_pb2.Backup)
+
+    def add(self, entry: Latest | Earlier, about: admin_pb2.Backup) -> None:
+        self._put(f"{self._root}volumes/{entry.path}", about)
+
+    def remove(self, entries: Iterable[Latest | Earlier]) -> None:
+        self._delete([f"{self._root}volumes/{one.path}" for one in entries])
+
+    # --- objects ---
+
+    def _matching(
+        self, folder: str, start: str, pattern: re.Pattern[str], after: str = ""
+    ) -> Iterator[tuple[re.Match[str], ObjectInfo]]:
+        top = self._root + folder
+        if after and isinstance(self.store, Seekable):
+            listed = self.store.list_after(top + start, top + after)
+        else:
+            listed = dropwhile(lambda info: info.key <= top + after, self.store.list(top + start))
+        return ((found, info) for info in listed if (found := pattern.fullmatch(info.key, len(top))))
+
+    def _delete(self, names: Iterable[str]) -> None:
+        rest = iter(names)
+        while batch := list(islice(rest, _DELETE_BATCH)):
+            self.store.delete(batch)
+
+    def _put(self, name: str, message: Message) -> int:
+        plain, own = message.SerializeToString(), cipher.new_key()
+        body = cipher.Cipher(own, name.encode()).encrypt(0, len(plain).to_bytes(8) + compress(Compression.ZSTD, plain))
+        self.store.put(name, [_MAGIC + bytes.fromhex(key_id(self._secret)) + cipher.wrap(self._secret, own), body])
+        return _BODY_AT + len(body)
+
+    def _get(self, name: str, kind: type[_M]) -> _M:
+        try:
+            sealed = memoryview(self.store.get(name, 0, 2 * _MESSAGE_BYTES_MAX))
+        except ObjectMissing as error:
+            raise ArchiveDamaged(f"{name} is missing in {self.store.url}") from error
+        is_whole = len(sealed) > _BODY_AT and bytes(sealed[: len(_MAGIC)]) == _MAGIC
+        own = cipher.unwrap(self._secret, bytes(sealed[_KEY_AT:_BODY_AT])) if is_whole else None
+        body = own and cipher.Cipher(own, name.encode()).decrypt(0, sealed[_BODY_AT:])
+        if body and (size := int.from_bytes(body[:8])) <= _MESSAGE_BYTES_MAX:
+            with suppress(DecodeError):
+                if (plain := decompress(Compression.ZSTD, memoryview(body)[8:], size)) is not None:
+                    return kind.FromString(plain)
+        raise ArchiveDamaged(f"{name} in {self.store.url} is damaged, or was not written with this recovery key")
+
+    def _get_all(self, names: Iterable[str], kind: type[_M]) -> Iterator[_M]:
+        """The messages in order. Several are fetched at once, because a log may have thousands of small objects."""
+        ahead: deque[Future[_M]] = deque()
+        with ThreadPoolExecutor(_READ_AHEAD, "archive") as threads:
+            for name in names:
+                ahead.append(threads.submit(self._get, name, kind))
+                if len(ahead) == _READ_AHEAD:
+                    yield ahead.popleft().result()
+            while ahead:
+                yield ahead.popleft().result()
+
+
+def _parts(chunks: Iterable[bytes]) -> Iterator[changelog_pb2.ArchivedPart]:
+    part, size = changelog_pb2.ArchivedPart(), 0
+    for chunk in chunks:
+        part.chunks.append(chunk)
+        if (size := size + len(chunk)) >= OBJECT_BYTES:
+            yield part
+            part, size = changelog_pb2.ArchivedPart(), 0
+    if size:
+        yield part

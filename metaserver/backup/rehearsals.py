@@ -1,0 +1,66 @@
+"""Runs `keelfs backup verify` for this Raft group on a schedule. The command records its result in the state.
+
+It is a process of its own, at a low priority, and works in the node's data directory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.core.cluster import backups
+from keelfs.metaserver import child_process
+from keelfs.metaserver.backup.archiver import Archiver
+from keelfs.metaserver.resources import ServerResources
+
+_log = get_logger(__name__)
+
+#: The first rehearsal comes early, and so does the next one after a failure.
+SOON_S: Final = 600.0
+#: The pause after a rehearsal is at least this many times as long as the rehearsal.
+PAUSE_FACTOR: Final = 20
+DIRECTORY: Final = "rehearsal"
+
+
+class Rehearsals:
+    """For one leadership. `trouble`: why the last attempt has ended without a result."""
+
+    def __init__(self, resources: ServerResources, archiver: Archiver) -> None:
+        self._resources = resources
+        self._archiver = archiver
+        self.trouble = ""
+
+    async def run(self) -> None:
+        """Rehearse whenever it is due, until cancelled."""
+        resources, took_s = self._resources, 0.0
+        interval_s = resources.config.rehearsal_interval_s
+        while resources.config.rehearsal_command and interval_s:
+            await asyncio.sleep(max(min(interval_s, SOON_S), PAUSE_FACTOR * took_s))
+            last, began_s = backups.rehearsal(resources.store), resources.clock()
+            is_due = last.error or abs(resources.time.clock_ns() / 1e9 - last.at_s) >= interval_s
+            if is_due and self._archiver.is_on and self._archiver.timeline is not None:
+                self.trouble = await self._rehearse()
+                if self.trouble:
+                    _log.warning("a restore could not be rehearsed", why=self.trouble)
+            took_s = resources.clock() - began_s
+
+    async def _rehearse(self) -> str:
+        """Returns why there is no result, or ""."""
+        config = self._resources.config
+        directory, before = config.data_dir / DIRECTORY, backups.rehearsal(self._resources.store)
+        if shutil.disk_usage(config.data_dir).free < 3 * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes:
+            return f"{config.data_dir} has no room for a copy of the state; run `keelfs backup verify` on another machine"
+        command = (*config.rehearsal_command, "--admin", self._resources.own_admin())
+        try:
+            directory.mkdir(0o700, exist_ok=True)
+            environment = child_process.environment(config) | {"TMPDIR": str(directory.absolute())}
+            async with child_process.running(command, env=environment, piped=True) as process:
+                code = await process.wait()  # its few lines of output fit into the pipes
+                said = await process.complaint()
+        except OSError as error:
+            return str(error)
+        finally:
+            await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+        return said if code and backups.rehearsal(self._resources.store) == before else ""

@@ -1,0 +1,402 @@
+"""Lists this Raft group's volumes in the archive, and makes and expires their earlier backups.
+
+An earlier backup is an index in the archived log. A snapshot of the volume, created at that index, keeps its data.
+
+Rules
+ - A backup is listed only after the archive has its snapshot, and loses its snapshot only after it is no longer listed.
+ - The store says what must be kept. After the state has gone back in time, the store lists backups of which the state has no
+   snapshot. Until they expire, the volume deletes none of the slices that existed then (`kept_below`).
+ - A volume that has not changed gets no new backup, and a damaged one keeps all that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import json
+import re
+from collections.abc import AsyncIterator, Iterator
+from functools import lru_cache
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+from keelfs.base.paced import paced
+from keelfs.core import entry as ops
+from keelfs.core import keys, numbers, quarantine, reads
+from keelfs.core.cluster import catalog, moves, succession
+from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.model import ORIGIN_SHIFT, Volume
+from keelfs.core.snapshots import catalog as snapshots
+from keelfs.core.snapshots.catalog import Scope, Snapshot
+from keelfs.core.space import budgets, quotas
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.backup import retention
+from keelfs.metaserver.backup.archive import Archive, Earlier, Latest
+from keelfs.metaserver.backup.archiver import FAILURES, INTERVAL_S, Archiver, Timeline, in_thread
+from keelfs.metaserver.backup.retention import Kept
+from keelfs.metaserver.errors import require_success
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.protos import admin_pb2
+from keelfs.raft.errors import ReplicationError
+
+_Entry = Latest | Earlier
+
+#: The longest time between two rounds through all volumes.
+ROUND_S: Final = 60.0
+#: For so long a call of the admin port waits for the archive, unless its caller has asked for a backup.
+WAIT_S: Final = 10.0
+#: Greater than all slice numbers.
+EVERYTHING: Final = (1 << 64) - 1
+_SNAPSHOT: Final = re.compile(rb"backup-(\d{8}T\d{6}Z)_(\d{1,12})")
+
+
+class Plan(NamedTuple):
+    """What backups need of a volume's settings. `prefixes`: below which the volume owns objects in its store."""
+
+    uuid: str
+    interval_s: int
+    kept: int
+    store: str
+    prefixes: tuple[str, ...]
+
+
+class _Listed(NamedTuple):
+    """What the archive lists of a volume. The earlier backups come oldest first."""
+
+    latest: list[Latest]
+    earlier: list[Earlier]
+
+
+@lru_cache(1 << 14)
+def plan_of(volume: Volume) -> Plan:
+    """Raises CorruptState."""
+    try:
+        found = json.loads(volume.settings_json)
+        adopted = [one["prefix"] for one in found.get("origins", {}).values() if one["owned"]]
+        interval_s, kept = found.get("backup_interval_s", 3600), max(found.get("backup_count", 24), 1)
+        return Plan(found["uuid"], interval_s, kept, found["store"], (found.get("prefix", volume.name), *adopted))
+    except (ValueError, TypeError, KeyError, AttributeError) as error:
+        raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
+
+
+def is_kept(slice_id: int, kept_below: int) -> bool:
+    """Whether `kept_below` covers a slice. One that came with a dump is older than any backup of its volume."""
+    return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
+
+
+class VolumeBackups:
+    """For one leadership. `errors`: why the last backup has failed, by volume."""
+
+    def __init__(self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable) -> None:
+        self._resources = resources
+        self._txn = resources.store
+        self._archiver = archiver
+        self._writes = writes
+        self._leases = leases
+        self._working = asyncio.Lock()
+        self._volumes_changed = asyncio.Event()
+        self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline of `_listed`
+        self._listed: dict[str, _Listed] = {}  # this group's volumes, by uuid
+        self._being_destroyed: set[int] = set()
+        self.errors: dict[int, str] = {}
+
+    @property
+    def handlers(self) -> Handlers:
+        changes = (ops.CreateVolume, ops.FinishLoad, ops.SetVolume, ops.ReceiveVolume, ops.LeaveVolume)
+        return dict.fromkeys(changes, self._on_volumes) | {
+            ops.SetBackups: self._on_settings,
+            ops.NoteRehearsal: self._archiver.on_rehearsal,
+        }
+
+    def _on_volumes(self, _item: Item, _: Result) -> None:
+        self._volumes_changed.set()
+
+    def _on_settings(self, item: Item, result: Result) -> None:
+        self._archiver.on_settings(item, result)
+        self._volumes_changed.set()
+
+    # --- for the rest of the leader ---
+
+    def kept_below(self, number: int) -> int:
+        """The volume must not delete the slices that `is_kept` gives for this result. EVERYTHING until the archive was read."""
+        if not self._archiver.is_on:
+            return 0
+        try:
+            volume = reads.volume(self._txn, number)
+            listed = self._listed.get(plan_of(volume).uuid) if self._is_read(self._archiver.timeline) else None
+            if listed is not None:
+                return max([one.next_slice for one in listed.earlier if not _snapshot(self._txn, volume, one.name)], default=0)
+        except (FsError, CorruptState):
+            pass
+        return EVERYTHING
+
+    async def current_kept_below(self, volume: Volume) -> int:
+        """`kept_below`, by what the store lists now. Raises FsError if it does not answer."""
+        if self._archiver.is_on:
+            async with self._lists(WAIT_S) as timeline:
+                await self._read(timeline.archive, plan_of(volume).uuid)
+        return self.kept_below(volume.id)
+
+    def newest(self, volume: Volume) -> Snapshot | None:
+        """The snapshot of the volume's last earlier backup. Raises CorruptState."""
+        number = snapshots.head(self._txn, volume.id, volume.root).newest[Scope.BACKUP]
+        return snapshots.by_number(self._txn, volume.id, number) if number else None
+
+    async def back_up(self, volume: Volume) -> admin_pb2.Backup:
+        """Make an earlier backup now. Raises FsError, ReplicationError, CorruptState."""
+        await self._archiver.flush()
+        async with self._lists(of=volume) as timeline:
+            await self._list(timeline.archive, volume)
+            snapshot = await self._create_snapshot(volume)
+        await self._archiver.flush()
+        async with self._lists(of=volume) as now:
+            made = await self._publish(now, volume, snapshot, timeline)
+            await self._expire(now.archive, volume)
+        self.errors.pop(volume.id, None)
+        return made
+
+    async def delete(self, uuid: str, name: str) -> None:
+        """Delete an earlier backup of any volume, and its snapshot if this group has one. Raises FsError, ReplicationError."""
+        async with self._lists(WAIT_S) as timeline:
+            _, listed = await in_thread(timeline.archive.volumes, uuid)
+            await in_thread(timeline.archive.remove, [one for one in listed if one.name == name])
+            for volume in [one for one in self._own_volumes() if plan_of(one).uuid == uuid]:
+                await self._read(timeline.archive, uuid)
+                await self._delete_snapshot(volume, name)
+
+    @contextlib.asynccontextmanager
+    async def destroying(self, volume: Volume) -> AsyncIterator[None]:
+        """Remove all backups of a volume before the body destroys it. Raises FsError if the archive does not answer."""
+        is_listed = self._archiver.is_on and self._is_own(volume.id)
+        self._being_destroyed.add(volume.id)
+        try:
+            if is_listed:
+                async with self._lists(WAIT_S) as timeline:
+                    uuid = plan_of(volume).uuid
+                    latest, earlier = await in_thread(timeline.archive.volumes, uuid)
+                    self._listed.pop(uuid, None)
+                    listed: list[_Entry] = [*latest, *earlier]
+                    await in_thread(timeline.archive.remove, listed)
+            yield
+            with contextlib.suppress(FsError):  # the caller deletes the objects next, which the latest state should not need
+                await self._archiver.flush(WAIT_S)
+        finally:
+            self._being_destroyed.discard(volume.id)
+            self._volumes_changed.set()
+
+    # --- rounds ---
+
+    async def run(self) -> None:
+        """Keep the archive's list of volumes true, and make the backups that are due, until cancelled."""
+        while True:
+            self._volumes_changed.clear()
+            began_s, wait_s = self._resources.clock(), ROUND_S
+            if self._archiver.is_on:
+                volumes = [one async for one in paced(self._own_volumes())]
+                try:
+                    self.errors = await self._round(volumes)
+                    wait_s = min([ROUND_S, *filter(None, [plan_of(one).interval_s for one in volumes])])
+                except (FsError, ReplicationError) as error:
+                    self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
+                    wait_s = INTERVAL_S
+            await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))  # thousands of volumes may be created in a row
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._volumes_changed.wait()
+
+    async def _round(self, volumes: list[Volume]) -> dict[int, str]:
+        """Returns the errors by volume. Raises FsError if the store fails. All snapshots are created first, so that one upload
+        of the log covers them. None is created while the store is away, because it would push out a listed backup."""
+        errors, made = dict[int, str](), dict[int, tuple[Snapshot, Timeline]]()
+        await self._archiver.flush()
+        async with self._lists():
+            for uuid in self._listed.keys() - {plan_of(one).uuid for one in volumes}:
+                del self._listed[uuid]  # another group may add backups before it comes back
+        async for volume in paced(volumes):
+            async with self._lists() as timeline, self._noting(errors, volume):
+                if await self._has_lists(timeline, volume):
+                    await self._list(timeline.archive, volume)
+                    if self._is_due(volume):
+                        made[volume.id] = await self._create_snapshot(volume), timeline
+        if made:
+            await self._archiver.flush()
+        async for volume in paced(volumes):
+            async with self._lists() as timeline, self._noting(errors, volume):
+                if await self._has_lists(timeline, volume):
+                    if volume.id in made:
+                        await self._publish(timeline, volume, *made[volume.id])
+                    await self._expire(timeline.archive, volume)
+        return errors
+
+    @contextlib.asynccontextmanager
+    async def _noting(self, errors: dict[int, str], volume: Volume) -> AsyncIterator[None]:
+        """What fails for one volume must not stop the backups of the others."""
+        try:
+            yield
+        except (FsError, CorruptState) as error:
+            errors[volume.id] = _why(error)
+
+    def _own_volumes(self) -> Iterator[Volume]:
+        return (one for one in list(reads.volumes(self._txn)) if self._is_own(one.id))
+
+    def _is_own(self, number: int) -> bool:
+        """Whether this leader makes the volume's backups now. Not with a damaged record, which fsck reports."""
+        try:
+            volume = reads.volume(self._txn, number)
+            is_here = not moves.is_frozen(self._txn, number) and not catalog.is_outdated(self._txn, number)
+            return volume.is_live and is_here and number not in self._being_destroyed and bool(plan_of(volume).uuid)
+        except (FsError, CorruptState):
+            return False
+
+    # --- what the archive lists ---
+
+    @contextlib.asynccontextmanager
+    async def _lists(self, limit_s: float | None = None, *, of: Volume | None = None) -> AsyncIterator[Timeline]:
+        """Exclusive use of what the archive lists. `of`: a volume that must be this leader's. Turns the failures of the store
+        into FsError."""
+        try:
+            async with asyncio.timeout(limit_s), self._working:
+                timeline = self._archiver.timeline or await self._archiver.flush()
+                if not self._is_read(timeline):
+                    latest, earlier = await in_thread(timeline.archive.volumes, "")
+                    self._listed = _by_volume([plan_of(one).uuid for one in self._own_volumes()], latest, earlier)
+                    self._read_from = timeline.archive, timeline.base.timeline
+                if of is not None and not await self._has_lists(timeline, of):
+                    raise FsError(errno.EBUSY, f"volume {of.name!r} is being loaded, moved or destroyed; try again after that")
+                yield timeline
+        except TimeoutError as error:
+            raise FsError(errno.ETIMEDOUT, "the store of the backups does not answer in time; see `keelfs status`") from error
+        except FAILURES as error:
+            raise FsError(errno.EIO, f"the backups cannot be read or written: {error}") from error
+
+    def _is_read(self, timeline: Timeline | None) -> bool:
+        return timeline is not None and self._read_from == (timeline.archive, timeline.base.timeline)
+
+    async def _has_lists(self, timeline: Timeline, volume: Volume) -> bool:
+        """Whether the volume is still this leader's. If so, `_listed` has it afterwards."""
+        if self._is_own(volume.id) and plan_of(volume).uuid not in self._listed:
+            await self._read(timeline.archive, plan_of(volume).uuid)
+        return self._is_own(volume.id)
+
+    async def _read(self, archive: Archive, uuid: str) -> None:
+        self._listed[uuid] = _Listed(*await in_thread(archive.volumes, uuid))
+
+    async def _change(self, archive: Archive, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]) -> None:
+        """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
+        before = self._listed.pop(uuid)
+        for entry, about in added.items():
+            await in_thread(archive.add, entry, about)
+        await in_thread(archive.remove, removed)
+        after = [one for one in (*before.latest, *before.earlier, *added) if one not in removed]
+        self._listed[uuid] = _Listed(
+            [one for one in after if isinstance(one, Latest)], [one for one in after if isinstance(one, Earlier)]
+        )
+
+    async def _list(self, archive: Archive, volume: Volume) -> None:
+        """List the volume as part of this group's latest state. The archive must have its creation."""
+        about = self._about(volume)
+        wanted, listed = Latest.of(about), self._listed[about.uuid].latest
+        if listed != [wanted]:
+            added: dict[_Entry, admin_pb2.Backup] = {} if wanted in listed else {wanted: about}
+            await self._change(archive, about.uuid, added, [one for one in listed if one != wanted])
+
+    def _about(self, volume: Volume) -> admin_pb2.Backup:
+        plan = plan_of(volume)
+        return admin_pb2.Backup(
+            volume=volume.name, uuid=plan.uuid, group=self._resources.config.group, store=plan.store, prefixes=plan.prefixes
+        )
+
+    # --- earlier backups ---
+
+    def _is_due(self, volume: Volume) -> bool:
+        plan, last = plan_of(volume), self.newest(volume)
+        if not plan.interval_s or quarantine.find(self._txn, volume.id) is not None:
+            return False
+        if last is None:
+            return abs(self._resources.time.wall_ns() - volume.created_ns) >= plan.interval_s * 10**9
+        if self._writes.now_ns - last.steady_ns < plan.interval_s * 10**9:
+            return False
+        # The backups of another timeline expire only behind a newer one.
+        is_newest = any(last.name == _snapshot_name(one.name) for one in self._listed[plan.uuid].earlier[-1:])
+        return not is_newest or _has_changed(self._txn, last)
+
+    def _kept(self, volume: Volume) -> list[Kept]:
+        """The backups that are listed or have a snapshot, the oldest first."""
+        found = {one.name: Kept(one.number, one.time, None) for one in self._listed[plan_of(volume).uuid].earlier}
+        for number in snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP):
+            one = snapshots.known(self._txn, volume.id, number)
+            if name := _SNAPSHOT.fullmatch(one.name):
+                kept = Kept(int(name[2]), name[1].decode(), (self._writes.now_ns - one.steady_ns) / 1e9)
+                found[f"{kept.time}_{kept.number}"] = kept
+        return sorted(found.values(), key=lambda one: one[:2])
+
+    async def _create_snapshot(self, volume: Volume) -> Snapshot:
+        """The snapshot has everything that mounts had answered under leases."""
+        await self._leases.settled(volume.id)
+        number = max([one.number for one in self._kept(volume)], default=0) + 1
+        name = f"{retention.time_in_name(self._resources.time.wall_ns() / 1e9)}_{number}"
+        result = await self._writes.call(ops.CreateSnapshot(volume.root, _snapshot_name(name), ops.ROOT, b"/", Scope.BACKUP))
+        require_success(result)
+        return snapshots.known(self._txn, volume.id, result.first)
+
+    async def _publish(self, timeline: Timeline, volume: Volume, snapshot: Snapshot, made_on: Timeline) -> admin_pb2.Backup:
+        """List the backup that has this snapshot. The archive must have the snapshot's entry."""
+        about, name = self._about(volume), _SNAPSHOT.fullmatch(snapshot.name)
+        assert name is not None
+        if (timeline.archive.id, timeline.base.timeline) != (made_on.archive.id, made_on.base.timeline):
+            raise FsError(errno.EBUSY, "the backups have begun anew meanwhile; try again")
+        at, used = snapshot.version - succession.versions_ahead(self._txn), quotas.of_directory(self._txn, volume.root)
+        next_slice = numbers.counter(self._txn, keys.NEXT_SLICE)
+        entry = Earlier(about.uuid, name[1].decode(), int(name[2]), *timeline.base[:2], at, next_slice)
+        about.name, about.created_s, about.files, about.bytes = entry.name, snapshot.created_ns // 10**9, used.files, used.bytes
+        await self._change(timeline.archive, about.uuid, {entry: about}, [])
+        return about
+
+    async def _expire(self, archive: Archive, volume: Volume) -> None:
+        if quarantine.find(self._txn, volume.id) is not None:
+            return
+        plan = plan_of(volume)
+        for old in retention.expired(self._kept(volume), plan.kept, plan.interval_s):
+            listed: list[_Entry] = [one for one in self._listed[plan.uuid].earlier if (one.number, one.time) == old[:2]]
+            await self._change(archive, plan.uuid, {}, listed)
+            await self._delete_snapshot(volume, f"{old.time}_{old.number}")
+
+    async def _delete_snapshot(self, volume: Volume, backup: str) -> None:
+        if (one := _snapshot(self._txn, volume, backup)) is not None:
+            require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
+
+
+def _snapshot_name(backup: str) -> bytes:
+    return b"backup-" + backup.encode()
+
+
+def _snapshot(txn: ReadTxn, volume: Volume, backup: str) -> Snapshot | None:
+    one = snapshots.by_name(txn, volume.id, volume.root, _snapshot_name(backup)[:256])
+    return one if one is not None and one.scope is Scope.BACKUP else None
+
+
+def _has_changed(txn: ReadTxn, since: Snapshot) -> bool:
+    """Whether the volume has changed after a snapshot: a change saves an inode under that snapshot or a newer one."""
+    newer = takewhile(lambda number: number >= since.number, snapshots.numbers(txn, since.volume))
+    is_untracked = snapshots.head(txn, since.volume, snapshots.ANYWHERE).untracked >= since.version
+    return is_untracked or any(snapshots.space(txn, since.volume, number) != budgets.NOTHING for number in newer)
+
+
+def _by_volume(uuids: list[str], latest: list[Latest], earlier: list[Earlier]) -> dict[str, _Listed]:
+    found = {uuid: _Listed([], []) for uuid in uuids}
+    for one in latest:
+        if one.uuid in found:
+            found[one.uuid].latest.append(one)
+    for other in earlier:
+        if other.uuid in found:
+            found[other.uuid].earlier.append(other)
+    return found
+
+
+def _why(error: Exception) -> str:
+    return error.detail if isinstance(error, FsError) and error.detail else str(error)
