@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from keelfs.base.console import emit_json, emit_table, say, show, show, size_text
+from keelfs.base.console import emit_json, emit_table, say, show, size_text
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.shared_options import CrossOption, JsonOption
