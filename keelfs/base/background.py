@@ -1,8 +1,8 @@
 """Starts a long-running command in the background and waits until it is ready.
 
 The parent runs the same command again in a new session with `--ready-fd`. The child writes one line into that pipe when it is
-ready, or the reason why it failed, and the parent returns. No fork without exec: the child of a process with gRPC or obstore
-threads would inherit locks that are never released.
+ready, followed by any remarks for the user, or else the reason why it failed, and the parent returns. No fork without exec: the
+child of a process with gRPC or obstore threads would inherit locks that are never released.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -30,9 +31,9 @@ class Ready:
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
-    def tell(self) -> None:
-        """Report that the command is ready."""
-        self._write(READY)
+    def tell(self, remarks: Sequence[str] = ()) -> None:
+        """Report that the command is ready. The parent prints the remarks, which nobody would see in the child's log."""
+        self._write(READY + "\n".join(remarks).encode("utf-8", "replace"))
         tell_ready()
 
     def fail(self, why: str) -> None:
@@ -94,7 +95,9 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
             output.close()
     with os.fdopen(read_end, "rb") as pipe:
         answer = pipe.read(_MESSAGE_MAX)
-    if answer == READY:
+    if answer.startswith(READY):
+        for remark in answer.removeprefix(READY).decode("utf-8", "replace").splitlines():
+            say(remark)
         return child
     code = child.wait()
     reason = answer.decode("utf-8", "replace") or f"it ended with exit code {code}" + (f"; see {log}" if log else "")

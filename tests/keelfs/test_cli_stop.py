@@ -21,7 +21,8 @@ pytestmark = pytest.mark.usefixtures("real_children")  # `down` asks which mount
 
 
 def test_up(home: Path) -> None:
-    keelfs("up", "--background", home / "data", home / "mnt")
+    said = keelfs("up", "--background", home / "data", home / "mnt").stderr
+    assert "a restore needs the recovery key" in said  # only its log had that
     (home / "mnt" / "file").write_bytes(b"stays")
     again = keelfs("up", "--background", home / "data", home / "other", check=False)
     assert again.returncode != 0

@@ -50,7 +50,7 @@ _SETTLED_S: Final = 60.0  # a node that has run for this long restarts after the
 
 
 class Supervisor:
-    """Owns the children; leaving the context stops them."""
+    """Owns the children; leaving the context stops them. `remarks`: what the start has told that the user must not miss."""
 
     def __init__(
         self,
@@ -70,6 +70,7 @@ class Supervisor:
         self.plan = plan
         self.mountpoint = mountpoint
         self._tell = tell
+        self.remarks: list[str] = []
         self._restart = restart
         self._owns = False  # True once this process has started the servers
         self._nodes: dict[str, subprocess.Popen[bytes]] = {}
@@ -92,9 +93,13 @@ class Supervisor:
                 try:
                     groups.await_nodes(client, JOIN_S, self._tell)
                 except ClientError as error:  # the volumes of the other groups work
-                    self._tell(f"warning: {error}")
+                    self._remark(f"warning: {error}")
             self._require_volume(client, store, settings)
         self.start_mount()
+
+    def _remark(self, text: str) -> None:
+        self._tell(text)
+        self.remarks.append(text)
 
     def _has_groups(self) -> bool:
         return self._raft_groups > 1 or any(group_directory.further(self.plan.data(node)) for node in self.plan.nodes)
@@ -145,7 +150,7 @@ class Supervisor:
             if not store:
                 make_directory(objects)
             create_volume(client, VOLUME, {"store": store or f"file://{objects}", "trash_days": TRASH_DAYS, **settings})
-            backup_setup.set_up_unless_set(client, store or f"file://{objects}")
+            backup_setup.set_up_unless_set(client, store or f"file://{objects}", self._remark)
             return
         has = VolumeSettings.parse(volume.settings_json).store_url
         if store not in ("", has):

@@ -6,12 +6,13 @@ A key's file is durable before the cluster learns the key. So no backup exists w
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import command, say
+from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -60,7 +61,9 @@ def save_key(key: bytes, file: Path | None) -> Path:
     return path
 
 
-def set_up(client: AdminClient, store: str, file: Path | None, *, unless_set: bool = False) -> admin_pb2.BackupSettings:
+def set_up(
+    client: AdminClient, store: str, file: Path | None, say: Callable[[str], None], *, unless_set: bool = False
+) -> admin_pb2.BackupSettings:
     """Make the cluster write its backups to `store`, and tell the user what to keep. The key is that in `file` if it exists,
     else the cluster's present one, else a new one. Raises ClientError."""
     is_given = file is not None and os.path.lexists(file)
@@ -82,11 +85,11 @@ def set_up(client: AdminClient, store: str, file: Path | None, *, unless_set: bo
     return made
 
 
-def set_up_unless_set(client: AdminClient, store: str) -> None:
+def set_up_unless_set(client: AdminClient, store: str, say: Callable[[str], None]) -> None:
     """Give a cluster backups in the store of its first volume. A failure is only reported, because the volume works."""
     try:
         if not client.backup_settings().is_set:
-            set_up(client, store, None, unless_set=True)
+            set_up(client, store, None, say, unless_set=True)
     except ClientError as error:
         say(
             f"warning: this cluster has no backups: {error}. Then run: {command('backup', 'setup', 'SERVER', '--store', store)}"

@@ -108,7 +108,7 @@ def setup(
             require_no_mount(store)
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
-        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key)
+        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key, say)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
     if before.archive not in ("", now.archive):

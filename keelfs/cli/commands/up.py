@@ -60,7 +60,7 @@ def up(
                 plan, mountpoint, say, restart=restart, metrics=first, server_options=options, raft_groups=groups
             ) as running:
                 running.start(store, **of_volume)
-                ready.tell()
+                ready.tell(running.remarks)
                 _announce(plan, mountpoint, dashboard, "stop it with Ctrl-C")
                 code = running.run()
     except Exception as error:

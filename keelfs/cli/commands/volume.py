@@ -145,7 +145,7 @@ def format_volume(
         wanted["compression"] = compression
     with asked(url, admin_at) as client:
         made = create_volume(client, target.volume, wanted, group=group)
-        backup_setup.set_up_unless_set(client, store)
+        backup_setup.set_up_unless_set(client, store, say)
     if as_json:
         emit_json(describe(made))
     else:
