@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from keelfs.metaserver.backup.rehearsals import ROOM_FACTOR
 from keelfs.raft.membership import MEMBERS_MAX
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -34,6 +35,11 @@ def test_the_rows_follow_the_rules() -> None:
         assert state == pytest.approx(millions * 1e6 * stated("N bytes a file") / 2**30, abs=0.05)
         needed = own + state / 4, own + state, stated("N times the state") * state + stated("N GiB for the log")
         assert all(1 <= given / least < 1.6 for given, least in zip((memory, all_cached, disk), needed, strict=True))
+
+
+def test_the_disks_leave_room_for_a_rehearsal() -> None:
+    for _, state, _, _, disk in ROWS:
+        assert disk - state - stated("N GiB for the log") > ROOM_FACTOR * state + 1
 
 
 def test_the_rows_for_raft_groups_multiply_the_largest_one() -> None:

@@ -21,6 +21,8 @@ _log = get_logger(__name__)
 SOON_S: Final = 600.0
 #: The pause after a rehearsal is at least this many times as long as the rehearsal.
 PAUSE_FACTOR: Final = 20
+#: The free space that a rehearsal needs, in sizes of the state: for the copy, its growth, and the files of fsck.
+ROOM_FACTOR: Final = 2
 DIRECTORY: Final = "rehearsal"
 
 
@@ -50,7 +52,8 @@ class Rehearsals:
         """Returns why there is no result, or ""."""
         config = self._resources.config
         directory, before = config.data_dir / DIRECTORY, backups.rehearsal(self._resources.store)
-        if shutil.disk_usage(config.data_dir).free < 3 * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes:
+        needed = ROOM_FACTOR * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes
+        if shutil.disk_usage(config.data_dir).free < needed:
             return f"{config.data_dir} has no room for a copy of the state; run `keelfs backup verify` on another machine"
         command = (*config.rehearsal_command, "--admin", self._resources.own_admin())
         try:
