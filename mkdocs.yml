@@ -90,6 +90,7 @@ nav:
           - concepts/quotas.md
           - concepts/junctions.md
           - concepts/trash.md
+          - concepts/protection.md
           - concepts/snapshots.md
           - concepts/clones.md
           - concepts/mirrors.md
@@ -121,7 +122,7 @@ nav:
       - Recover:
           - operations/troubleshooting.md
           - operations/runbook/README.md
-          - operations/back-up-and-restore.md
+          - operations/recover.md
           - operations/dumps.md
           - operations/fsck.md
   - Reference:
@@ -142,6 +143,7 @@ nav:
           - internals/takeover.md
           - internals/snapshots.md
           - internals/proxies.md
+          - internals/backups.md
           - internals/moves.md
           - internals/groups.md
           - internals/prefetching.md

@@ -6,22 +6,25 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from dataclasses import asdict, fields
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
+from keelfs.admin.backup.rehearsal import Rehearsed
 from keelfs.admin.fsck.quota_check import Recount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
+from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import Report
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.changes import Change
 from keelfs.cli.command_table import COMMANDS as TABLE
 from keelfs.cli.command_table import Runs
-from keelfs.cli.commands import certs, clone, compact, gc, info, mirror, quota, status, summary, volume, watch
+from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume, watch
 from keelfs.cli.commands.bench import Row
-from keelfs.cli.commands.cluster import image, verify
+from keelfs.cli.commands.cluster import verify
 from keelfs.cli.commands.observe import requests
 from keelfs.cli.main import make_app
 from keelfs.client.statistics.operation_log import Batch, Operation
@@ -31,9 +34,6 @@ from keelfs.metaserver.settings import fill
 from keelfs.objects import garbage
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.protos.attr_layout import ATTR_BYTES
-from keelfs.raft.image.file import ImageHeader, write
-from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.membership import Member, initial
 from keelfs.tls.certificates import make_ca
 from tests.command_reference import COMMANDS, PAGE, page
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
@@ -151,14 +151,14 @@ def test_the_json_of_a_cluster() -> None:
     assert sorted(documented("### keelfs cluster verify --json", 1)) == sorted(facts["nodes"][0])
 
 
-def test_the_json_of_an_image(tmp_path: Path) -> None:
-    member = Member("n1", "00000000-0000-0000-0000-000000000001", "h:3", "h:1", "h:2")
-    header = ImageHeader(member.incarnation, 7, 3, initial(member), bytes(16), "test", 0)
-    write(RealDisk(), str(tmp_path / "f"), header, [b"state"])
-    facts = image.describe(tmp_path / "f")
-    assert sorted(documented("### keelfs cluster image show --json")) == sorted(facts)
-    row = next(row for row in tables(section("### keelfs cluster image show --json"))[0] if row[0] == "`members`")
-    assert codes(row[2]) == list(facts["members"][0])
+def test_the_json_of_backups() -> None:
+    assert documented("### keelfs backup list --json") == list(backup.describe(admin_pb2.Backup()))
+    assert documented("### keelfs backup verify --json") == list(asdict(Rehearsed(1)))
+    row = next(row for row in tables(section("### keelfs status --json"))[0] if row[0] == "`backups`")
+    assert sorted(codes(row[2])) == sorted(one.name for one in fields(VolumeProtection))
+    rows = {codes(row[0])[0]: row[2] for row in tables(section("#### server"))[0]}
+    for key, message in {"backup": admin_pb2.BackupStatus, "backups": admin_pb2.VolumeBackup}.items():
+        assert sorted(codes(rows[key])) == sorted(message.DESCRIPTOR.fields_by_name)
 
 
 def test_the_json_of_certificates(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

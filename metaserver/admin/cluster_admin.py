@@ -1,4 +1,4 @@
-"""The administrative calls about the cluster: members, leadership, digests, backups.
+"""The administrative calls about the cluster: members, leadership, digests, state images.
 
 The rules for changes are enforced below (raft/membership.py, ClusterControl); this module makes the requests and
 reports the results. A single node has no members to change, but its digest and state image are the same as in a cluster created
@@ -199,7 +199,7 @@ class ClusterAdmin(AdminPortService):
     async def SaveImage(
         self, request: admin_pb2.SaveImageRequest, context: object
     ) -> AsyncGenerator[admin_pb2.ImagePiece, None]:
-        """A backup in pieces. One at a time, because each needs the disk space of a whole state."""
+        """A state image in pieces. One at a time, because each needs the disk space of a whole state."""
         if self._saving.locked():
             raise AdminError(errno.EBUSY, "busy", "another state image of this node is being saved; try again when it is done")
         async with self._saving:

@@ -20,7 +20,7 @@ from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.room import fills_disk
 
-_NICER: Final = 10  # so that the server seldom waits for this process's time slice, and a busy node still finishes a backup
+_NICER: Final = 10  # so that the server seldom waits for this process's time slice, and a busy node still finishes a dump
 _LOOK_S: Final = 0.5
 
 

@@ -153,7 +153,7 @@ def test_time_counts_only_without_progress() -> None:
 
     steps = {1: image(1, 0), 9: image(2, 0), 17: image(1, 9), 25: image(9, 9), 50: cluster.images.clear}
     told = promoted(cluster, steps | {58: lambda: cluster.lags.update(n2=20_000), 66: cluster.lags.clear})
-    assert "waiting: node n2 receives its state image: 1 of 9 MiB" in told
+    assert "waiting: node n2 receives a copy of the state: 1 of 9 MiB" in told
     cluster = FakeCluster.of("n1", learners=("n2",))
     cluster.lags = {"n2": 40_000}
     with pytest.raises(ClientError, match="no progress within 10 s: node n2 receives"):

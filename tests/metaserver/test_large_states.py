@@ -107,7 +107,7 @@ async def test_a_copy_from_a_machine_with_other_pages_is_used_and_passed_on(laye
 async def test_no_copy_begins_that_would_fill_the_disk(layered: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(layered)
     set_free(monkeypatch, 4 << 20)
-    with pytest.raises(OSError, match="a state image needs") as refused:
+    with pytest.raises(OSError, match="a copy of the state needs") as refused:
         list((await layered.applier.capture()).chunks())
     assert refused.value.errno == errno.ENOSPC
 
@@ -120,7 +120,7 @@ async def test_of_two_copies_that_do_not_both_fit_the_later_one_ends(layered: No
         set_free(monkeypatch, free)
         free -= len(next(chunks))
     set_free(monkeypatch, free - (1 << 19))
-    with pytest.raises(OSError, match="a state image needs"):
+    with pytest.raises(OSError, match="a copy of the state needs"):
         next(second)
     assert state_copy.SEPARATOR in list(first)
 

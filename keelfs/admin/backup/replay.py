@@ -107,7 +107,7 @@ class Replay:
         if about.state_bytes > (free := shutil.disk_usage(self._directory).free):
             needs = f"the metadata needs about {size_text(about.state_bytes)}, and {self._directory} has {size_text(free)} free"
             raise ClientError(f"{needs}; use a larger disk (for a temporary copy, set TMPDIR)")
-        with self._progress("reading the base") as advance, explained(self._directory):
+        with self._progress("reading the metadata") as advance, explained(self._directory):
 
             def chunks() -> Iterator[bytes]:
                 for chunk in self._archive.chunks(base, about):
@@ -121,7 +121,7 @@ class Replay:
         """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
         segments, rest = self._log()
         try:
-            with self._progress("applying the log") as advance, explained(self._directory):
+            with self._progress("applying later changes") as advance, explained(self._directory):
                 is_reached = self._apply(segments, advance, on_record)
                 self.store.checkpoint()
         except ArchiveDamaged as damage:

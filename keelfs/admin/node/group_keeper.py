@@ -197,7 +197,7 @@ class GroupKeeper(threading.Thread):
         if layout.is_mirror and (is_alone or (is_new and self._is_first_to_copy(layout))):
             self._copy_source()
         elif (self._directory / node_directory.UNFINISHED_NAME).exists():
-            raise ClientError(f"{self._directory} holds a partly restored state image; repeat the restore, or delete it")
+            raise ClientError(f"{self._directory} holds a restore that has not ended; repeat the restore, or delete it")
         elif is_new and not layout.is_mirror and layout.groups[self._group].founder == layout.incarnation:
             make_directory(self._directory if self._made.peer else self._directory / STATE_NAME, strict=True)
             if self._made.peer:

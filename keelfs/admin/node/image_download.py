@@ -75,7 +75,7 @@ def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> S
             for chunk in reader.chunks():
                 advance(len(chunk))
         except ImageDamaged as error:
-            raise ClientError(f"the state image is damaged: {error}; use another copy of it") from error
+            raise ClientError(f"the state image is damaged: {error}; try again") from error
         except OSError as error:
             raise ClientError(f"cannot read {file}: {error.strerror}") from error
         return Saved(reader.header.index, reader.size, reader.checksum.hex())

@@ -123,10 +123,10 @@ def promote(
 
 def image_text(name: str, image: admin_pb2.ImageProgress) -> str:
     if not image.size_bytes:
-        return f"the leader makes a state image for node {name}: {image.done_bytes >> 20} MiB"
+        return f"the leader copies its state for node {name}: {image.done_bytes >> 20} MiB"
     if image.done_bytes < image.size_bytes:
-        return f"node {name} receives its state image: {image.done_bytes >> 20} of {image.size_bytes >> 20} MiB"
-    return f"node {name} installs its state image"
+        return f"node {name} receives a copy of the state: {image.done_bytes >> 20} of {image.size_bytes >> 20} MiB"
+    return f"node {name} installs its copy of the state"
 
 
 def find(cluster: admin_pb2.MembersReply, name: str) -> admin_pb2.MemberStatus | None:

@@ -374,4 +374,4 @@ def explained(directory: Path) -> Iterator[None]:
 
 
 def _damaged(error: ImageDamaged) -> ClientError:
-    return ClientError(f"the state image is damaged: {error}; use another copy of it")
+    return ClientError(f"the state image is damaged: {error}; try again")

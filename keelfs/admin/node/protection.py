@@ -91,7 +91,10 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     if status.rehearsal_error:
         text = f"the last rehearsal of a restore has failed: {status.rehearsal_error}"
         yield Problem(
-            Kind.REHEARSAL_FAILED, "", text, "the leader has written a new base; repeat it with `keelfs backup verify`"
+            Kind.REHEARSAL_FAILED,
+            "",
+            text,
+            "the leader has backed up all metadata anew; rehearse again with `keelfs backup verify`",
         )
     elif status.store and (age_s := group.now_s - (status.rehearsed_s or status.since_s)) > UNREHEARSED_MAX_S:
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"

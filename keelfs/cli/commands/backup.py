@@ -138,7 +138,7 @@ def run(
                 fail(f"volume {one} is not backed up: {error}")
             else:
                 if not as_json:
-                    say(f"volume {one}: backup {made[-1].name}")
+                    say(f"made backup {made[-1].name} of volume {one}")
     if as_json:
         emit_json([describe(one) for one in made])
     if failed:
@@ -287,7 +287,7 @@ def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url
     with asked(url, admin_at) as client:
         done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
     when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
-    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC, with {what}, and without snapshots")
+    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
     tell_detached(done.loaded.detached)
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
 

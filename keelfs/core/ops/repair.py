@@ -48,7 +48,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:
             txn.put(key, value)
     for key, value in corrected:
         txn.put(key, value)
-    for key, _ in list(txn.scan(keys.VOLUME)) if op.changes else ():  # snapshots show a repair, but their backups do not
+    for key, _ in list(txn.scan(keys.VOLUME)) if op.changes else ():  # a repair calls for a new earlier backup
         with suppress(CorruptState):  # a later repair mends that record
             catalog.note_untracked(txn, keys.short_at(key, 1), ctx.version)
     return Result(count=len(op.changes) + len(corrected))

@@ -189,7 +189,7 @@ def store(txn: WriteTxn, ino: int, old: History | None, new: History | None) -> 
 
 
 def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
-    """Record that a key has changed after this snapshot. Removal, diffs and incremental backups read this list."""
+    """Record that a key has changed after this snapshot. Removal and diffs read this list."""
     txn.put(keys.changed(number, key), codec.encode_count(volume))
 
 
