@@ -16,7 +16,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 
@@ -97,6 +96,8 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
         answer = pipe.read(_MESSAGE_MAX)
     if answer.startswith(READY):
         for remark in answer.removeprefix(READY).decode("utf-8", "replace").splitlines():
+            from keelfs.base.console import say  # a mount's holder imports this module, and must stay small
+
             say(remark)
         return child
     code = child.wait()
