@@ -23,6 +23,6 @@ def require_for_copy(path: Path, size: int, done: int) -> None:
     needed, free = size - done + MARGIN_BYTES, shutil.disk_usage(path).free
     if size > MARGIN_BYTES and needed > free:
         raise StoreFull(
-            f"{path}: a copy of the state needs {(needed >> 20) + 1} MiB, but {free >> 20} are free; add space, or wait until this "
-            "node has sent its other copy"
+            f"{path}: a copy of the state needs {(needed >> 20) + 1} MiB, but {free >> 20} are free; add space, or wait "
+            "until this node has sent its other copy"
         )
