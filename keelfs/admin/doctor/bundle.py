@@ -52,7 +52,7 @@ TAIL_BYTES: Final = 512 << 10  # of each log
 _LOGS_MAX: Final = 32
 _AWS_FILE_BYTES_MAX: Final = 256 << 10
 _JOURNAL: Final = ("journalctl", "--no-pager", "--quiet", "--output=short-iso", "--lines=2000", "--unit=keelfs*")
-_PACKAGES: Final = ("botocore", "crc32c", "cryptography", "grpcio", "lmdb", "obstore", "protobuf", "pyfuse3", "uvloop")
+_PACKAGES: Final = ("boto3", "botocore", "crc32c", "cryptography", "grpcio", "lmdb", "obstore", "protobuf", "pyfuse3", "uvloop")
 _VARIABLES: Final = (
     *("AWS_REGION", "AWS_DEFAULT_REGION", "AWS_PROFILE", "AWS_ENDPOINT_URL", "AWS_CA_BUNDLE"),
     *("GOOGLE_CLOUD_PROJECT", "AZURE_CLIENT_ID", "AZURE_TENANT_ID", KEYS_VARIABLE),

@@ -63,6 +63,7 @@ CHECKS: Final = (
     Check("cluster", "hints", facts.Hints, cluster.hints),
     Check("store", "store", facts.Store, store.access, store.IF_FAILED),
     Check("store", "store-latency", facts.Store, store.latency),
+    Check("store", "store-policies", facts.StorePolicies, store.policies),
     Check("store", "store-clock", facts.StoreClock, store.clock),
 )
 

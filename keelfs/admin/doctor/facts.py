@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from keelfs.admin.node.cluster_view import ClusterView
     from keelfs.client.session.terms import Terms
     from keelfs.core.access.grant import Grant
+    from keelfs.objects import policies
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +264,11 @@ class Store:
     tested: str
     latency_s: float
     foreign: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StorePolicies:
+    findings: tuple[policies.Finding, ...]
 
 
 @dataclass(frozen=True, slots=True)

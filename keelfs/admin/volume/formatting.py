@@ -18,6 +18,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import settings as site_settings
+from keelfs.objects import policies
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.object_store import (
@@ -36,8 +37,8 @@ TRASH_DAYS: Final = 1
 
 
 def check_store(store: str, name: str) -> bool:
-    """Create the store if it is missing, and test it with a probe object. Returns whether it has no objects of a volume with
-    that name. Raises ClientError."""
+    """Create the store if it is missing, and check its policies and that it works. Returns whether it has no objects of a
+    volume with that name. Raises ClientError."""
     require_no_mount(store)
     with store_errors():
         if make_store(store):
@@ -45,7 +46,10 @@ def check_store(store: str, name: str) -> bool:
         with closing(open_store(store)) as opened:
             _probe(opened, store)
             mirror_store.require_none(opened)
-            return next(iter(opened.list(f"{name}/")), None) is None
+            if next(iter(opened.list(f"{name}/")), None) is not None:
+                return False
+    policies.require(store, [name], say)
+    return True
 
 
 def _probe(store: ObjectStore, url: str) -> None:

@@ -16,10 +16,12 @@ from grpc import StatusCode
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.log import get_logger
 from keelfs.csi.controller import catalog, volumes
 from keelfs.csi.controller.handles import CATALOG
 from keelfs.csi.controller.tree import admin_of, opened
 from keelfs.csi.serving import CsiError
+from keelfs.objects import policies
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.purge import purge_volume
@@ -33,6 +35,8 @@ if TYPE_CHECKING:
     from keelfs.csi.controller.handles import Handle
     from keelfs.csi.secret import Secret
     from keelfs.protos import admin_pb2
+
+_log = get_logger(__name__)
 
 
 async def create(secret: Secret, wanted: volumes.VolumeRequest) -> volumes.Created:
@@ -85,6 +89,7 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
             if next(iter(store.list(f"{name}/")), None) is not None:
                 why = f"the store holds objects below {name}/, of another cluster; give each cluster its own prefix"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, why)
+            policies.require(given.store, [name], lambda text: _log.warning(text, volume=name), secret.store_variables)
             settings: dict[str, object] = {"store": given.store, "data_access": given.data_access}
             if secret.volume_keys:
                 settings["encryption"] = Encryption.new(secret.volume_keys[0]).describe()

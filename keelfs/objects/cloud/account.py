@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 from keelfs.base.buffers import Buffer
 from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.faults import code_of
+from keelfs.objects.cloud.http import Answer
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import NoCredentials, StoreUrlError
 
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
+_WANTS_CHECKSUM: Final = ("InvalidRequest", "MissingContentMD5")
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 
 #: The credentials of the moment, by obstore's names.
@@ -64,12 +67,32 @@ def canonical(endpoint: str) -> str:
 
 def md5_header(url: str, body: Sequence[Buffer]) -> dict[str, str]:
     """The one checksum that every store verifies. It is slow, so it is left out with TLS."""
-    if not body or url.startswith("https:"):
-        return {}
+    return {} if not body or url.startswith("https:") else _md5(body)
+
+
+def _md5(body: Sequence[Buffer]) -> dict[str, str]:
     digest = hashlib.md5(usedforsecurity=False)
     for part in body:
         digest.update(part)
     return {"content-md5": base64.b64encode(digest.digest()).decode()}
+
+
+class Md5OnDemand:
+    """Adds Content-MD5 to the uploads to a bucket that wants a checksum, as S3 does with an object lock. Mounts may not read
+    the bucket's configuration, so the first refusal tells. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.is_needed = False
+
+    def upload(self, send: Callable[[dict[str, str]], Answer], body: Sequence[Buffer]) -> Answer:
+        """`send` makes the request with these further headers."""
+        if not self.is_needed:
+            answer = send({})
+            if answer.status != 400 or code_of(answer) not in _WANTS_CHECKSUM:
+                return answer
+        answer = send(_md5(body))
+        self.is_needed |= answer.status < 300  # the same codes have other causes, too
+        return answer
 
 
 def location(region: str | None) -> list[bytes]:

@@ -17,12 +17,13 @@ import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
 
 from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.account import Account, Request, Secret, no_credentials
+from keelfs.objects.cloud.account import Account, Md5OnDemand, Request, Secret, no_credentials
 from keelfs.objects.cloud.azure import AzureAccount
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.cloud.gcs import GcsAccount
@@ -69,6 +70,7 @@ class Connection:
     ) -> None:
         self.bucket = bucket
         self.was_accepted = False
+        self.md5 = Md5OnDemand()
         self._has_answered = False
         self._keys = keys
         self._profile = profile
@@ -122,7 +124,9 @@ class Connection:
         for _ in range(1 + _CORRECTIONS):
             ahead_s, (account, secret) = self._ahead_s, self.login()
             url, headers = account.authorize(request, account.base + target, secret, time.time() + ahead_s)
-            answer = self._http.send(request.method, url, doing, headers, request.body, most)
+            send = partial(self._exchange, request, url, doing, headers, most)
+            is_upload = request.method == "PUT" and request.key and self.bucket.scheme == "s3"
+            answer = self.md5.upload(send, request.body) if is_upload else send({})
             faults.require_store(answer, request.method, doing, is_for_object=bool(request.key))
             self._has_answered = True
             self._note_time(answer)
@@ -139,6 +143,11 @@ class Connection:
 
     def close(self) -> None:
         self._http.close()
+
+    def _exchange(
+        self, request: Request, url: str, doing: str, signed: Mapping[str, str], most: int, unsigned: Mapping[str, str]
+    ) -> Answer:
+        return self._http.send(request.method, url, doing, {**signed, **unsigned}, request.body, most)
 
     def _may_pass(self, error: ObjectDenied) -> bool:
         """Commands do not wait for a permission: many try what they may do, and the others have a user to tell."""

@@ -1,4 +1,4 @@
-"""Amazon S3 and the stores that imitate it. botocore finds credentials and endpoints, unless they are given."""
+"""Amazon S3 and the stores that imitate it. boto3 finds credentials and endpoints, unless they are given."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from keelfs.objects.cloud.signing import Signer, stamp_of
 from keelfs.objects.object_store import StoreUrlError
 
 if TYPE_CHECKING:
-    from botocore.session import Session
+    from boto3 import Session
 
 _DEFAULT_REGION: Final = "us-east-1"
 
@@ -76,9 +76,9 @@ class S3Account:
 
     @cached_property
     def _session(self) -> Session:
-        from botocore.session import Session  # here: it takes a quarter of a second
+        from boto3 import Session  # here: it takes a third of a second
 
-        return Session(profile=self._profile or None)
+        return Session(profile_name=self._profile or None)
 
     def _resolved(self, region: str | None) -> tuple[str, str]:
         """The URL of the bucket and its region, from a URL that botocore signs. It knows AWS's rules for both."""
@@ -88,7 +88,7 @@ class S3Account:
         config = Config(region_name=region, s3={"addressing_style": style}, signature_version="s3v4")  # type: ignore[arg-type]
         with self._botocore():
             keys: Any = {"aws_access_key_id": "-", "aws_secret_access_key": "-"}
-            client: Any = self._session.create_client("s3", endpoint_url=self._bucket.endpoint, config=config, **keys)
+            client: Any = self._session.client("s3", endpoint_url=self._bucket.endpoint, config=config, **keys)
             with contextlib.closing(client):
                 sample = client.generate_presigned_url("get_object", {"Bucket": self._bucket.bucket, "Key": "sample"})
         scope = dict(parse_qsl(urlsplit(sample).query))["X-Amz-Credential"].split("/")

@@ -31,6 +31,7 @@ _ALREADY_OURS: Final = ("BucketAlreadyOwnedByYou", "ContainerAlreadyExists")
 #: obstore's settings for the checksum of an upload to S3. By default it signs a SHA-256, which takes longer than the upload.
 _CRC64: Final = {"unsigned_payload": True, "checksum_algorithm": "crc64nvme"}
 _SHA256: Final = {"unsigned_payload": False}
+_SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object lock does not count the signature
 
 
 class CloudStore:
@@ -38,8 +39,8 @@ class CloudStore:
 
     def __init__(self, bucket: Bucket, *, keys: Keys = ()) -> None:
         self.bucket = bucket
-        self._connection = Connection(bucket, keys=keys)
-        self._native = Native(self._connection)
+        self.connection = Connection(bucket, keys=keys)
+        self._native = Native(self.connection)
         self._verifies_crc64: bool | None = None
         self._has_etags = True
         self._asked_region_s = -math.inf
@@ -53,15 +54,15 @@ class CloudStore:
     @property
     def endpoint(self) -> str:
         """The URL of the bucket at its server."""
-        return self._connection.account().base
+        return self.connection.account().base
 
     def put(self, key: str, parts: Iterable[Buffer]) -> None:
         body, name = list(parts), self.bucket.prefix + key
-        checksum = self._connection.retried(self._checksum) if self._connection.was_accepted else None
+        checksum = self.connection.retried(self._checksum) if self.connection.was_accepted else None
         etag = self._native.put(name, body, checksum) if checksum is not None and self._has_etags else None
         if etag is None:
             request = Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
-            etag = self._connection.ask(request, f"write {key}").headers.get("etag", "")
+            etag = self.connection.ask(request, f"write {key}").headers.get("etag", "")
             self._has_etags = bool(etag)
         require_stored(body, etag, lambda: self._native.size(name) or self.size(key), f"write {key}")
 
@@ -76,11 +77,11 @@ class CloudStore:
         name, doing = self.bucket.prefix + key, f"read {key}"
         if (got := self._native.get(name, key, offset, length)) is not None:
             return got.data
-        request, connection = Request("GET", name, headers=range_header(offset, length)), self._connection
+        request, connection = Request("GET", name, headers=range_header(offset, length)), self.connection
         return connection.retried(lambda: range_of(connection.send(request, doing, key, (BEYOND_END,)), offset, length, doing))
 
     def size(self, key: str) -> int:
-        length = self._connection.ask(Request("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
+        length = self.connection.ask(Request("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
             "content-length", ""
         )
         if not length.isdecimal():
@@ -90,7 +91,7 @@ class CloudStore:
     def delete(self, keys: Iterable[str]) -> None:
         names = (self.bucket.prefix + key for key in keys)
         while batch := list(islice(names, _DELETE_BATCH)):
-            while batch and not (len(batch) > 1 and self._connection.was_accepted):
+            while batch and not (len(batch) > 1 and self.connection.was_accepted):
                 self._delete_one(batch.pop())  # obstore waits for the first accepted request
             if batch and not self._native.delete(batch):
                 for name in batch:
@@ -101,7 +102,7 @@ class CloudStore:
 
     def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
         top = self.bucket.prefix
-        for page in listing.pages(self._connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
+        for page in listing.pages(self.connection, top + prefix, f"list {prefix or 'the bucket'}", after and top + after):
             for one in page:
                 if not after or one.key > top + after:
                     yield ObjectInfo(one.key[len(top) :], one.size, one.modified_s)
@@ -111,7 +112,7 @@ class CloudStore:
 
     def make(self) -> bool:
         """See Container. It is not an error if the credentials may use the bucket but not look at it."""
-        name, connection = self.bucket.bucket, self._connection
+        name, connection = self.bucket.bucket, self.connection
         look, _ = connection.login()[0].creation()
         if connection.ask(look, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
             return False  # writing to it will report any error
@@ -122,42 +123,42 @@ class CloudStore:
         return answer.status != 409
 
     def require_credentials(self) -> None:
-        self._connection.login()
+        self.connection.login()
 
     def signer(self) -> Signer:
         """With the present keys."""
-        has_region = self._connection.bucket.region or self.bucket.endpoint or self._connection.was_accepted
+        has_region = self.connection.bucket.region or self.bucket.endpoint or self.connection.was_accepted
         # A mirror's source may be away, and the URLs for the mirror's own store wait for this call.
         if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
             with contextlib.suppress(ObjectStoreError):
                 once(lambda: self.size("probe-absent"))  # the answer tells the region
             self._asked_region_s = time.monotonic()
-        return self._connection.signer()
+        return self.connection.signer()
 
     def close(self) -> None:
         self._native.close()
-        self._connection.close()
+        self.connection.close()
 
     def _delete_one(self, name: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self._connection.ask(Request("DELETE", name), f"delete {name}", name)
+            self.connection.ask(Request("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
         """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none. TLS is not
         enough for S3: it often ends at a proxy in front of the store."""
         if self.bucket.scheme != "s3":
-            return {} if self._connection.login()[0].base.startswith("https:") else None
+            return {} if self.connection.login()[0].base.startswith("https:") else None
         if self._verifies_crc64 is None:
             self._verifies_crc64 = False  # for the uploads meanwhile
             self._verifies_crc64 = self._refuses_a_wrong_crc64()
-        return _CRC64 if self._verifies_crc64 else _SHA256
+        return _CRC64 if self._verifies_crc64 else _SHA256_HEADER if self.connection.md5.is_needed else _SHA256
 
     def _refuses_a_wrong_crc64(self) -> bool | None:
         """Many stores ignore a checksum that they do not know. None: ask again."""
         name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
         headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}
         try:
-            answer = self._connection.send(Request("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,))
+            answer = self.connection.send(Request("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,))
             if answer.status == 400:
                 return faults.code_of(answer) in faults.DAMAGED
             self._has_etags = "etag" in answer.headers

@@ -13,7 +13,7 @@ from urllib.parse import quote, urlsplit
 from keelfs.base.buffers import Buffer
 from keelfs.objects.block import BLOCK_BYTES_MAX, object_bytes_max
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.account import md5_header
+from keelfs.objects.cloud.account import Md5OnDemand, md5_header
 from keelfs.objects.cloud.http import BEYOND_END, Answer, Http, date_of, range_header, range_of
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.object_store import ObjectStoreError
@@ -29,6 +29,7 @@ class UrlClient:
 
     def __init__(self) -> None:
         self._http = Http()
+        self._md5 = Md5OnDemand()
         self._has_answered = False
 
     def get(self, url: str, key: str, offset: int = 0, length: int | None = None) -> Buffer:
@@ -64,8 +65,11 @@ class UrlClient:
     def _send(
         self, method: str, url: str, doing: str, key: str, headers: Mapping[str, str], body: Sequence[Buffer], expected: int
     ) -> Answer:
+        def send(further: Mapping[str, str]) -> Answer:
+            return self._http.send(method, url, doing, {**headers, **further}, body, object_bytes_max(BLOCK_BYTES_MAX))
+
         def attempt() -> Answer:
-            answer = self._http.send(method, url, doing, headers, body, object_bytes_max(BLOCK_BYTES_MAX))
+            answer = self._md5.upload(send, body) if method == "PUT" else send({})
             faults.require_store(answer, method, doing, is_for_object=True)
             self._has_answered = True
             if answer.status >= 300 and answer.status != expected:

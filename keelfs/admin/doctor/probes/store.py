@@ -31,7 +31,7 @@ from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.objects import ownership
+from keelfs.objects import ownership, policies
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local, open_store
@@ -106,6 +106,10 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
         probes.observe(facts.Store, url, partial(_presigned, signed), steps=2)
         probes.observe(facts.StoreClock, url, partial(_clock, url, signed), steps=2)
     prefix = settings.objects(volume).prefix
+    for url in stores:
+        if not is_local(url):
+            prefixes = [one for _, one in settings.objects(volume).prefixes()]
+            probes.observe(facts.StorePolicies, url, partial(_policies, url, prefixes, 3 * probes.limit_s), steps=4)
     for url in stores[len(attached.signed) :]:
         # At a mirror, the source's store may be away; the record of ownership is there.
         owner_id = None if settings.mirror_store else ownership.OwnerId(attached.cluster, settings.uuid)
@@ -115,6 +119,10 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
             probes.observe(facts.StoreClock, url, partial(_clock, url, ""), steps=3)
         else:
             probes.observe(facts.Space, url, partial(_space, Path(unquote(urlsplit(url).path))))
+
+
+def _policies(url: str, prefixes: Sequence[str], limit_s: float) -> facts.StorePolicies:
+    return facts.StorePolicies(tuple(policies.check(url, prefixes=prefixes, limit_s=limit_s)))
 
 
 def _space(path: Path) -> facts.Space | facts.Unknown:

@@ -7,7 +7,7 @@ from typing import Final
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.cluster import offset_text
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
-from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
+from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.base.console import duration_text
 
 IF_FAILED: Final = (
@@ -36,6 +36,14 @@ def latency(fact: facts.Store) -> Verdicts:
         yield warning(text, "check the store's load; use a store in this region, or a larger --cache-size")
     else:
         yield ok(text)
+
+
+def policies(fact: facts.StorePolicies) -> Verdicts:
+    for one in fact.findings:
+        text, _, advice = one.text.rpartition(". ")
+        yield skipped(one.text) if one.is_unknown else problem(text, advice) if one.is_fatal else warning(text, advice)
+    if not fact.findings:
+        yield ok("no lifecycle rule deletes or archives its objects, and it is not public")
 
 
 def clock(fact: facts.StoreClock) -> Verdicts:

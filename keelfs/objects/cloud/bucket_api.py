@@ -1,0 +1,73 @@
+"""Reads the configuration of an S3 bucket with boto3.
+
+boto3 makes the requests and parses the answers, and the Connection sends them. So they have the keys, region, clock, proxy and
+authorities of all other requests to the bucket, and their answers are bounded.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlsplit
+
+import boto3
+from botocore import UNSIGNED
+from botocore.awsrequest import AWSResponse
+from botocore.config import Config
+from botocore.exceptions import BotoCoreError, ClientError
+from botocore.parsers import ResponseParserError
+
+from keelfs.objects.cloud import faults
+from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.object_store import ObjectStoreError
+
+_ANSWER_BYTES_MAX: Final = 4 << 20  # a bucket has at most 1,000 lifecycle rules
+_NOT_SET: Final = frozenset(
+    {"NoSuchLifecycleConfiguration", "NoSuchBucketPolicy", "NoSuchPublicAccessBlockConfiguration"}
+    | {"ObjectLockConfigurationNotFoundError", "NoSuchObjectLockConfiguration"}
+)
+
+
+class _Body:
+    """What botocore needs of an answer's stream."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    def stream(self) -> list[bytes]:
+        return [self._data]
+
+
+class BucketApi:
+    """Methods block, and raise ObjectStoreError."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._client: Any = None
+
+    def get(self, what: str) -> dict[str, Any]:
+        """The answer of boto3's `get_<what>`. Empty if the bucket has no such configuration."""
+        try:
+            self._client = self._client or self._new_client()
+            found: dict[str, Any] = getattr(self._client, f"get_{what}")(Bucket="bucket")
+        except (BotoCoreError, ClientError) as error:
+            raise ObjectStoreError(str(error)[:200], transient=False) from error
+        except (ResponseParserError, ValueError, RuntimeError) as error:  # the last two: of a number or a date
+            raise ObjectStoreError("the store's answer is malformed", transient=False) from error
+        return found
+
+    def _new_client(self) -> Any:
+        config = Config(signature_version=UNSIGNED, retries={"total_max_attempts": 1})
+        client: Any = boto3.Session().client("s3", "us-east-1", endpoint_url="http://127.0.0.1", config=config)
+        client.meta.events.register("before-send", self._send)
+        return client
+
+    def _send(self, request: Any, **_: object) -> AWSResponse:
+        query = dict(parse_qsl(urlsplit(request.url).query, keep_blank_values=True))
+        answer = self._connection.retried(
+            lambda: self._connection.send(Request("GET", query=query), "read it", expected=(404,), most=_ANSWER_BYTES_MAX)
+        )
+        if answer.status == 404 and faults.code_of(answer) not in _NOT_SET:
+            raise faults.refusal(answer, "read it", None)
+        headers: Any = {}
+        return AWSResponse(request.url, 200, headers, _Body(b"" if answer.status == 404 else bytes(answer.body)))

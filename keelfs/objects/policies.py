@@ -1,0 +1,274 @@
+"""Checks what a bucket would do to KeelFS's objects by itself, and who else may reach them (docs/guides/clouds.md).
+
+Objects never change, so a file needs its objects however old they are. A lifecycle rule that deletes or archives them destroys
+the volume, and is fatal. Everything else is a warning. What cannot be read is reported as unknown, never as good.
+
+Only S3's configuration is read. In all clouds, the store may also tell in a header that an object will expire.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+from keelfs.base.errors import ClientError
+from keelfs.objects.cloud.bucket import OFFLINE, Bucket
+from keelfs.objects.object_store import Keys, ObjectMissing, ObjectStoreError
+from keelfs.objects.stores import is_local
+
+if TYPE_CHECKING:
+    from keelfs.objects.cloud.store import CloudStore
+
+LIMIT_S: Final = 30.0
+#: What a store has besides the folders of its volumes.
+_SHARED: Final = ("_backups/", "keelfs-mirror")
+_OF_KEELFS: Final = re.compile(r"_backups/|[^/]+/(chunks/\d+/\d+/\d+_\d+_\d+|shared/owner)$")
+_ONLINE: Final = frozenset({"STANDARD", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"})
+_EVERYBODY: Final = ("/global/AllUsers", "/global/AuthenticatedUsers")
+_LISTED_MAX: Final = 1000  # one page
+_SAMPLES_MAX: Final = 4
+_FINDINGS_MAX: Final = 10
+_PERMISSIONS: Final = {
+    "bucket_lifecycle_configuration": ("lifecycle rules", "s3:GetLifecycleConfiguration"),
+    "bucket_versioning": ("versioning", "s3:GetBucketVersioning"),
+    "object_lock_configuration": ("object lock", "s3:GetBucketObjectLockConfiguration"),
+    "bucket_policy": ("access policy", "s3:GetBucketPolicy"),
+    "bucket_acl": ("ACL", "s3:GetBucketAcl"),
+    "public_access_block": ("block of public access", "s3:GetBucketPublicAccessBlock"),
+}
+_BY_HAND: Final = "Make sure that no lifecycle rule deletes or archives the store's objects"
+
+_Json = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """`text`: what is wrong, and what to set. `is_unknown`: it only says what could not be checked."""
+
+    is_fatal: bool
+    text: str
+    is_unknown: bool = False
+
+
+def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s: float = LIMIT_S) -> list[Finding]:
+    """What is wrong with the policies of the store's bucket, the fatal findings first. It writes nothing, blocks for at most
+    `limit_s`, and reports failures as findings. `prefixes`: those of the volumes' objects. Without them, a rule for a part of
+    the store counts only if the first objects that it matches include KeelFS's."""
+    return _findings(url, keys, prefixes, limit_s, writes=False)
+
+
+def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = ()) -> None:
+    """As `check`, for a store that is about to get objects: it also uploads probes below `prefixes`. Says the warnings. Raises
+    ClientError for a fatal finding."""
+    found = _findings(url, keys, prefixes, LIMIT_S, writes=True)
+    if fatal := [one.text for one in found if one.is_fatal]:
+        raise ClientError("\n".join(fatal))
+    for one in found:
+        say(f"warning: {one.text}")
+
+
+def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[Finding]:
+    if is_local(url):
+        return []
+    from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
+
+    found: list[Finding] = []
+    why = f"the store has not answered within {limit_s:g} s"
+
+    def run() -> None:
+        nonlocal why
+        try:
+            with closing(CloudStore(Bucket.of(url), keys=keys)) as store:
+                for one in _Survey(store, prefixes).findings(writes=writes):
+                    found.append(one)  # noqa: PERF402 - those before a failure count
+            why = ""
+        except ObjectStoreError as error:
+            why = str(error)
+        except (ValueError, TypeError, AttributeError, RecursionError):
+            why = "the store's answer is malformed"
+
+    thread = threading.Thread(target=run, name="policies", daemon=True)  # nothing else ends an answer that trickles
+    thread.start()
+    thread.join(limit_s)
+    unknown = [Finding(False, f"the policies of {url} are unknown: {why.rstrip('.')}. {_BY_HAND}", True)] if why else []
+    return sorted(found, key=lambda one: not one.is_fatal)[:_FINDINGS_MAX] + unknown
+
+
+class _Survey:
+    """One check of one bucket. Methods raise ObjectStoreError."""
+
+    def __init__(self, store: CloudStore, prefixes: Collection[str]) -> None:
+        self._store = store
+        self._top = store.bucket.prefix
+        self._name = store.bucket.name("").rstrip("/")
+        self._prefixes = sorted(prefixes)
+        self._folders = [self._top + one for one in (*_SHARED, *(f"{prefix}/" for prefix in prefixes))]
+
+    def findings(self, *, writes: bool) -> Iterator[Finding]:
+        self._store.require_credentials()
+        if self._store.bucket.scheme != "s3":
+            what = "lifecycle rules, versioning, retention and public access"
+            yield Finding(False, f"KeelFS does not read the {what} of {self._name}. {_BY_HAND}", True)
+            yield from self._announced_expiry(writes=writes)
+            return
+        from keelfs.objects.cloud.bucket_api import BucketApi  # here: boto3 takes a third of a second
+
+        api, unread = BucketApi(self._store.connection), dict[str, str]()
+
+        def read(what: str) -> _Json:
+            try:
+                return api.get(what)
+            except ObjectStoreError as error:
+                if error.transient:
+                    raise
+                unread[what] = str(error).removeprefix("cannot read it: ").partition(". ")[0].rstrip(".")
+                return {}
+
+        rules = [one for one in read("bucket_lifecycle_configuration").get("Rules", ()) if one.get("Status") == "Enabled"]
+        yield from self._lifecycle(rules) if rules else self._announced_expiry(writes=writes)
+        if read("bucket_versioning").get("Status") == "Enabled" and "bucket_lifecycle_configuration" not in unread:
+            yield from self._versions(rules)
+        yield from self._lock(read("object_lock_configuration"))
+        yield from self._public_access(read)
+        if unread:
+            names, permissions = (", ".join(column) for column in zip(*map(_PERMISSIONS.__getitem__, unread), strict=True))
+            by_hand = f". {_BY_HAND}" if "bucket_lifecycle_configuration" in unread else ""
+            why = next(iter(unread.values()))
+            text = f"these settings of {self._name} are unknown: {names} ({why}). The keys need {permissions}{by_hand}"
+            yield Finding(False, text, True)
+
+    def _lifecycle(self, rules: Sequence[_Json]) -> Iterator[Finding]:
+        for rule in rules:
+            expiry = rule.get("Expiration", {})
+            moves = [one for one in rule.get("Transitions", ()) if one.get("StorageClass") not in _ONLINE]
+            archives = [one for one in moves if one.get("StorageClass") in OFFLINE]
+            if not (_when(expiry) or moves) or not self._matches(rule):
+                continue
+            subject = f"the lifecycle rule {str(rule.get('ID', ''))[:80]!r} of {self._name}"
+            if _when(expiry):
+                yield Finding(True, f"{subject} deletes KeelFS's objects {_when(expiry)}, {self._advice()}")
+            elif archives:
+                what = f"to {archives[0]['StorageClass']} {_when(archives[0])}, where they cannot be read"
+                yield Finding(True, f"{subject} moves KeelFS's objects {what}, {self._advice()}")
+            else:
+                what = f"to the class {str(moves[0].get('StorageClass'))[:80]!r} {_when(moves[0])}"
+                yield Finding(False, f"{subject} moves KeelFS's objects {what}. Make sure that they can be read there at once")
+
+    def _advice(self) -> str:
+        place = f"outside {self._top}" if self._top else "that KeelFS does not use"
+        return (
+            f'although files still need them. Disable the rule ("Status": "Disabled"), or limit it to a prefix {place} '
+            '("Filter": {"Prefix": "logs/"})'
+        )
+
+    def _matches(self, rule: _Json) -> bool:
+        prefix = _prefix_of(rule)
+        return prefix is not None and self._reaches(prefix)
+
+    def _reaches(self, prefix: str) -> bool:
+        """Whether keys of the bucket that start with this include KeelFS's."""
+        if any(folder.startswith(prefix) or prefix.startswith(folder) for folder in self._folders):
+            return True
+        return prefix.startswith(self._top) and bool(self._first_object(prefix.removeprefix(self._top)))
+
+    def _first_object(self, prefix: str) -> str:
+        return next((one.key for one in islice(self._store.list(prefix), _LISTED_MAX) if _OF_KEELFS.match(one.key)), "")
+
+    def _announced_expiry(self, *, writes: bool) -> Iterator[Finding]:
+        """Needs no permission but those for objects."""
+        folders = [f"{prefix}/chunks/" for prefix in self._prefixes[:_SAMPLES_MAX]] or [""]
+        for folder in (*folders, _SHARED[0]):
+            if told := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):
+                what = f"says that a lifecycle rule will delete KeelFS's objects ({told[:200]!r})"
+                yield Finding(True, f"{self._name} {what}, {self._advice()}")
+                return
+
+    def _expiry_of_probe(self, folder: str) -> str:
+        from keelfs.objects.cloud.account import Request
+
+        key, bucket = f"{folder}probe-{secrets.token_hex(8)}", self._store.bucket
+        request = Request("PUT", self._top + key, headers=dict(bucket.upload_headers), body=[b"KeelFS was here"])
+        answer = self._store.connection.ask(request, f"write {key}")
+        try:
+            return answer.headers.get(bucket.cloud.expiry) or ("" if bucket.scheme == "s3" else self._expiry(key))
+        finally:
+            self._store.delete([key])
+
+    def _expiry_of_first(self, folder: str) -> str:
+        key = self._first_object(folder)
+        return key and self._expiry(key)
+
+    def _expiry(self, key: str) -> str:
+        from keelfs.objects.cloud.account import Request
+
+        try:
+            answer = self._store.connection.ask(Request("HEAD", self._top + key), f"look at {key}", key)
+        except ObjectMissing:
+            return ""
+        return answer.headers.get(self._store.bucket.cloud.expiry, "")
+
+    def _versions(self, rules: Sequence[_Json]) -> Iterator[Finding]:
+        cleaned = [_prefix_of(one) for one in rules if "NoncurrentVersionExpiration" in one]
+        if not any(prefix is not None and self._top.startswith(prefix) for prefix in cleaned):
+            rule = {"ID": "keelfs-old-versions", "Status": "Enabled", "Filter": {"Prefix": self._top}}
+            ends = {"NoncurrentVersionExpiration": {"NoncurrentDays": 7}, "Expiration": {"ExpiredObjectDeleteMarker": True}}
+            text = f"{self._name} keeps versions for ever, so deleted data frees no space. Add this to its lifecycle rules"
+            yield Finding(False, f"{text}: {json.dumps(rule | ends)}")
+
+    def _lock(self, answer: _Json) -> Iterator[Finding]:
+        if kept := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):
+            period = f"{kept['Years']} years" if kept.get("Years") else f"{kept.get('Days')} days"
+            yield Finding(
+                False,
+                f"the object lock of {self._name} keeps every object for {period}, so deleted data takes space for that long. "
+                'If you do not want that, remove the default retention: {"ObjectLockEnabled": "Enabled"}',
+            )
+
+    def _public_access(self, read: Callable[[str], _Json]) -> Iterator[Finding]:
+        statements = _several(json.loads(read("bucket_policy").get("Policy") or "{}").get("Statement"))
+        grantees = [one.get("Grantee", {}).get("URI", "") for one in read("bucket_acl").get("Grants", ())]
+        ways = {
+            ("access policy", "RestrictPublicBuckets"): any(map(self._is_public, statements)),
+            ("ACL", "IgnorePublicAcls"): any(one.endswith(_EVERYBODY) for one in grantees),
+        }
+        for (what, switch), is_open in ways.items():
+            if is_open and not read("public_access_block").get("PublicAccessBlockConfiguration", {}).get(switch):
+                text = f"the {what} of {self._name} gives everybody access to KeelFS's objects"
+                yield Finding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
+
+    def _is_public(self, statement: _Json) -> bool:
+        """A statement with a condition, such as a network, does not count."""
+        who = statement.get("Principal")
+        if statement.get("Effect") != "Allow" or statement.get("Condition"):
+            return False
+        if "*" not in _several(who.get("AWS") if isinstance(who, dict) else who):
+            return False
+        paths = [one.partition("/")[2] for one in _several(statement.get("Resource")) if "/" in one or one.endswith("*")]
+        return any(self._reaches(re.split(r"[*?]", path)[0]) for path in paths)
+
+
+def _prefix_of(rule: _Json) -> str | None:
+    """The start of the keys that a lifecycle rule matches. None if it needs a tag, because KeelFS sets none. Limits on the size
+    exclude nothing: objects have all sizes."""
+    wanted = rule.get("Filter", {})
+    wanted = {**wanted, **wanted.get("And", {})}
+    return None if wanted.get("Tag", {}).get("Key") or wanted.get("Tags") else wanted.get("Prefix") or rule.get("Prefix") or ""
+
+
+def _when(action: _Json) -> str:
+    """Empty if the action has no time, as that which removes only delete markers."""
+    if "Date" in action:
+        return f"from {action['Date']:%Y-%m-%d} on"
+    return f"after {action['Days']} days" if "Days" in action else ""
+
+
+def _several(value: Any) -> list[Any]:
+    """A policy may have one value in the place of a list."""
+    return value if isinstance(value, list) else [] if value is None else [value]
