@@ -109,6 +109,7 @@ nav:
           - operations/groups.md
           - operations/sizing.md
           - operations/move-a-volume.md
+          - operations/change-the-store.md
           - operations/long-work.md
           - operations/upgrade.md
           - operations/security.md

@@ -56,7 +56,7 @@ from keelfs.objects import ownership
 from keelfs.objects.cloud.bucket import Bucket
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, store_errors
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability, VolumeSettings
@@ -267,6 +267,7 @@ def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -
 _LOCAL_ADVICE: Final = (
     "Clients use a file:// store directly, and its files are private. Run as the user who owns it, or use a bucket"
 )
+_ADDRESS_ADVICE: Final = "If the store has another address now, give it with: keelfs volume set URL --store NEW"
 _BUCKET_ADVICE: Final = (
     "Check that the credentials ({}) are those of the volume's store. Keys that only allow reading need a read-only client"
 )
@@ -299,6 +300,10 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
             url = settings.mirror_store or settings.store_url
             advice = _LOCAL_ADVICE if is_local(url) else _BUCKET_ADVICE.format(Bucket.of(url).cloud.credentials)
             raise ObjectDenied(f"{str(error).rstrip('.')}. {advice}") from error
+        except ObjectStoreError as error:
+            if not error.transient or settings.mirror_store:
+                raise
+            raise ObjectStoreError(f"{str(error).rstrip('.')}. {_ADDRESS_ADVICE}", transient=True) from error
         if writer is not None and not settings.mirror_store:  # the store of a mirror's source may be away
             try:
                 ownership.require(store, prefix, writer)
@@ -427,5 +432,6 @@ async def group_seed(cache: BlockCache | None, place: str) -> int:
 
 
 def cache_identity(settings: VolumeSettings, volume_id: int) -> str:
-    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers."""
-    return f"{settings.store_url}#{settings.uuid or volume_id}"
+    """A cache key unique to this volume. Its number alone is not: a new cluster, perhaps on the same store, reuses numbers.
+    The key stays when the store gets another address."""
+    return settings.uuid or f"{settings.store_url}#{volume_id}"

@@ -22,6 +22,8 @@ T = TypeVar("T")
 Keys = tuple[tuple[str, str], ...]
 #: Names a file with such variables, which is read again when it changes.
 KEYS_VARIABLE: Final = "KEELFS_STORE_KEYS_FILE"
+#: They may have such a file for a bucket, called BUCKET.env.
+KEYS_FOLDERS: Final = ("~/.config/keelfs/buckets", "/etc/keelfs/buckets")
 #: True within `once`.
 caller_retries: Final = ContextVar("caller_retries", default=False)
 

@@ -134,7 +134,7 @@ def same_place(one: ObjectStore, other: ObjectStore) -> bool:
     key = f"probe-{secrets.token_hex(8)}"
     one.put(key, [b"KeelFS was here"])
     try:
-        other.size(key)
+        other.get(key)  # the 404 of a proxy and that of a store look the same to HEAD
     except ObjectMissing:
         return False
     finally:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from keelfs.base.console import counted
 from keelfs.base.errors import ClientError
 from keelfs.objects.cloud.bucket import OFFLINE, Bucket
 from keelfs.objects.object_store import Keys, ObjectMissing, ObjectStoreError
@@ -41,7 +42,6 @@ _PERMISSIONS: Final = {
     "object_lock_configuration": ("object lock", "s3:GetBucketObjectLockConfiguration"),
     "bucket_policy": ("access policy", "s3:GetBucketPolicy"),
     "bucket_acl": ("ACL", "s3:GetBucketAcl"),
-    "public_access_block": ("block of public access", "s3:GetBucketPublicAccessBlock"),
 }
 _BY_HAND: Final = "Make sure that no lifecycle rule deletes or archives the store's objects"
 
@@ -65,8 +65,8 @@ def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s:
 
 
 def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = ()) -> None:
-    """As `check`, for a store that is about to get objects: it also uploads probes below `prefixes`. Says the warnings. Raises
-    ClientError for a fatal finding."""
+    """As `check`, for a store that is about to get objects: if the rules are unknown, it uploads probes below `prefixes`. Says
+    the warnings. Raises ClientError for a fatal finding."""
     found = _findings(url, keys, prefixes, LIMIT_S, writes=True)
     if fatal := [one.text for one in found if one.is_fatal]:
         raise ClientError("\n".join(fatal))
@@ -91,7 +91,7 @@ def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *
             why = ""
         except ObjectStoreError as error:
             why = str(error)
-        except (ValueError, TypeError, AttributeError, RecursionError):
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             why = "the store's answer is malformed"
 
     thread = threading.Thread(target=run, name="policies", daemon=True)  # nothing else ends an answer that trickles
@@ -132,14 +132,16 @@ class _Survey:
                 return {}
 
         rules = [one for one in read("bucket_lifecycle_configuration").get("Rules", ()) if one.get("Status") == "Enabled"]
-        yield from self._lifecycle(rules) if rules else self._announced_expiry(writes=writes)
-        if read("bucket_versioning").get("Status") == "Enabled" and "bucket_lifecycle_configuration" not in unread:
+        has_rules = not unread
+        yield from self._lifecycle(rules) if has_rules else self._announced_expiry(writes=writes)
+        if read("bucket_versioning").get("Status") == "Enabled" and has_rules:
             yield from self._versions(rules)
         yield from self._lock(read("object_lock_configuration"))
         yield from self._public_access(read)
+        unread.pop("public_access_block", None)  # it could only have taken back a warning
         if unread:
             names, permissions = (", ".join(column) for column in zip(*map(_PERMISSIONS.__getitem__, unread), strict=True))
-            by_hand = f". {_BY_HAND}" if "bucket_lifecycle_configuration" in unread else ""
+            by_hand = "" if has_rules else f". {_BY_HAND}"
             why = next(iter(unread.values()))
             text = f"these settings of {self._name} are unknown: {names} ({why}). The keys need {permissions}{by_hand}"
             yield Finding(False, text, True)
@@ -224,7 +226,7 @@ class _Survey:
 
     def _lock(self, answer: _Json) -> Iterator[Finding]:
         if kept := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):
-            period = f"{kept['Years']} years" if kept.get("Years") else f"{kept.get('Days')} days"
+            period = counted(years, "year", "years") if (years := kept.get("Years")) else counted(kept["Days"], "day", "days")
             yield Finding(
                 False,
                 f"the object lock of {self._name} keeps every object for {period}, so deleted data takes space for that long. "
@@ -266,7 +268,7 @@ def _when(action: _Json) -> str:
     """Empty if the action has no time, as that which removes only delete markers."""
     if "Date" in action:
         return f"from {action['Date']:%Y-%m-%d} on"
-    return f"after {action['Days']} days" if "Days" in action else ""
+    return f"after {counted(action['Days'], 'day', 'days')}" if "Days" in action else ""
 
 
 def _several(value: Any) -> list[Any]:

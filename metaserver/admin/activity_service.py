@@ -247,7 +247,6 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
     def _described(self, leader_state: LeaderState, seen: Seen, *, with_operations: bool) -> pb.Mount:
         session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)
         tally, moment = session.reports.recent_tally(seen.now_s), seen.moment._asdict()
-        del moment["longest_store_wait_ms"]
         operations = tally.durations_of("operations")
         return pb.Mount(
             session=session.id,

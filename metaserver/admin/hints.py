@@ -95,7 +95,7 @@ MOUNT_RULES: Final[tuple[HintRule[Seen], ...]] = (
         lambda it: it.recent.store_errors,
         1,
         "gets errors from its object store ({value:.0f} in the last {it.recent.span_s:.0f} s)",
-        "Read the error in the mount's log, and check the store, its free space and the mount's credentials.",
+        "Read the error in the mount's log, and check the store, its address, its free space and the mount's credentials.",
     ),
     HintRule(
         "io-errors",

@@ -9,16 +9,20 @@ import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 from urllib.parse import urlsplit
 
 import pytest
 
+from keelfs.admin.stores import mirror_store
+from keelfs.admin.stores.moving import move
 from keelfs.admin.volume.formatting import check_store
 from keelfs.base.errors import ClientError
 from keelfs.objects import policies
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.object_store import ObjectStoreError
+from keelfs.protos import admin_pb2
 from tests.clouds.fake_store import Call, FakeStore, certificates, google_key
 
 Connect = Callable[[str], CloudStore]
@@ -138,6 +142,16 @@ def test_keys_that_may_not_read_the_policies_still_learn_of_an_expiry(fake: Fake
     with pytest.raises(ClientError, match=r"a lifecycle rule will delete .*tidy"):
         check_store(url, "main")
     assert [(one.is_fatal, one.is_unknown) for one in policies.check(url)] == [(True, False), (False, True)]
+
+
+def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:
+    url, client = configure(fake, rule(EXPIRES)), mock.Mock()
+    client.volume.return_value = admin_pb2.Volume(name="main", settings_json=json.dumps({"store": f"file://{tmp_path}"}))
+    with pytest.raises(ClientError, match="lifecycle rule"):
+        mirror_store.claim(url, "m", [], adopt=False)
+    with pytest.raises(ClientError, match="lifecycle rule"):
+        move(client, "main", url, print)
+    client.set_volume.assert_not_called()
 
 
 def test_a_store_that_hangs_is_unknown(fake: FakeStore) -> None:

@@ -66,6 +66,37 @@ def test_refused_keys_are_read_again(fake: FakeStore, connect: Connect, rotate: 
     assert store.signer().identity == "the-second"
 
 
+@pytest.mark.parametrize("given", ["in the environment", "in a named file", "in a profile", "in a Secret"])
+def test_the_error_about_refused_keys_names_a_file_from_which_a_running_process_takes_new_ones(
+    fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    def from_secret(key: str) -> None:
+        secret = Secret.parse({"servers": "a", "insecure": "true", "AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": "s"})
+        state = mock.Mock(put=lambda name, text: (tmp_path / name).write_text(text))
+        node.Credentials(secret, {}).write_for_pod(state, tmp_path, mock.Mock(), mock.Mock())
+
+    path = tmp_path / ".config/keelfs/buckets/bucket.env"
+    if given != "in the environment":
+        monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+        from_secret(KEY)
+        monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "store-keys"))
+    if given == "in a named file":
+        monkeypatch.setenv(KEYS_VARIABLE, str(path := tmp_path / "store-keys"))
+    store = connect(f"s3://bucket?endpoint={fake.endpoint}")
+    store.put("x", [b"x"])
+    fake.fault = partial(only, "the-second")
+    with pytest.raises(KeysRefused, match=str(path)) as caught:
+        once(partial(store.put, "y", [b"y"]))
+    assert caught.value.transient
+    if given == "in a Secret":
+        from_secret("the-second")
+    else:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text("AWS_ACCESS_KEY_ID=the-second\nAWS_SECRET_ACCESS_KEY=s\n")
+    once(partial(store.put, "y", [b"y"]))
+    assert connect(store.url).get("y") == b"y"  # as the next worker of a mount, which inherits the environment
+
+
 def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: Callable[[str], object]) -> None:
     rotate("first")
     now_s = [0.0]

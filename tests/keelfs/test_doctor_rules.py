@@ -18,6 +18,7 @@ from keelfs.fuseclient.kernel.negotiation import WANTED
 from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port import descriptors
+from keelfs.objects import policies
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.test_docs_operating import documented, section, tables
 
@@ -45,7 +46,7 @@ HEALTHY = (
     *(CERTIFICATE, f.KeyFile("k", 0o640), f.Token("a/b", NOW - 800, NOW + 200, NOW), f.Grants("team", (GRANT,), NOW)),
     *(health(backups=(BACKUP,)), f.Session(Terms()), f.Ports((PORT,)), f.Route("h", 1420, 1, True), f.NodeClock(0.1, 0)),
     *(f.NodeClock(70, 69), f.Versions("1", (("n1", "1"),), ("1",)), f.Mirror("h:1", 50), f.Hints(())),
-    *(f.Store("write", 0.05), f.StoreClock(0.9, 0.5), f.UserMounts(True, "", False, False)),
+    *(f.Store("write", 0.05), f.StoreClock(0.9, 0.5), f.StorePolicies(()), f.UserMounts(True, "", False, False)),
 )
 
 #: A fact, and what the only finding that is not ok must have: check, status, and a part of its text or advice.
@@ -114,6 +115,9 @@ CASES = (
     (f.Hints((("slow", "do this"),)), "hints", "warning", "do this"),
     (f.Store("write", 0.01, "another's"), "store", "problem", "keelfs volume claim"),
     (f.Store("read", 0.5), "store-latency", "warning", "500 ms"),
+    (f.StorePolicies((policies.Finding(True, "a rule deletes. Disable it"),)), "store-policies", "problem", "Disable it"),
+    (f.StorePolicies((policies.Finding(False, "it is public. Block that"),)), "store-policies", "warning", "is public"),
+    (f.StorePolicies((policies.Finding(False, "unknown", is_unknown=True),)), "store-policies", "skipped", "unknown"),
     (f.StoreClock(100, 1), "store-clock", "warning", "100 s ahead"),
     (f.StoreClock(-1000, 1), "store-clock", "problem", "S3 refuses"),
 )

@@ -194,6 +194,19 @@ def test_data_of_other_volumes_is_left_alone(mirror: Mirror, monkeypatch: pytest
         worker.catch_up()
 
 
+def test_nobody_waits_at_the_former_address_of_a_store(mirror: Mirror, tmp_path: Path) -> None:
+    def readdress(_: float) -> None:
+        assert mirror.source.url != f"file://{tmp_path}/new"
+        mirror.source = LocalDir(tmp_path / "new")
+
+    mirror.write(1, 10)
+    (tmp_path / "source").rename(tmp_path / "new")
+    with pytest.raises(Replacement):
+        mirror.worker(patient=True, sleep=readdress).once()
+    mirror.worker().once()
+    assert mirror.is_whole()
+
+
 def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     (tmp_path / "source").rename(tmp_path / "gone")

@@ -88,6 +88,7 @@ def denied() -> ClientError:
     [
         ("lives", "old", "old"),
         ("moved", "new", "new"),
+        ("at a path that is empty on this machine", "old", "old"),
         ("replaced", "new", "new"),
         ("another", "new", "new"),
         ("destroyed", "new", "new"),
@@ -97,10 +98,12 @@ def denied() -> ClientError:
 )
 def test_who_owns_the_objects(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, what: str, by_itself: str, asked: str) -> None:
     url = f"file://{tmp_path}/./objects/"
-    (tmp_path / "elsewhere").mkdir()
+    ownership.write(open_store(f"file://{tmp_path}/elsewhere"), "docs", Owner("old", "u1"))
+    (tmp_path / "empty").mkdir()
     other = {
         "lives": Cluster("old", url),
         "moved": Cluster("old", f"file://{tmp_path}/elsewhere"),
+        "at a path that is empty on this machine": Cluster("old", f"file://{tmp_path}/empty"),
         "replaced": Cluster("old", url, replaced_by="x:1"),
         "another": Cluster("third", url),
         "destroyed": Cluster("old", url, uuid="u2"),

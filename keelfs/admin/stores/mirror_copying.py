@@ -339,10 +339,18 @@ class MirrorCopier:
             except ObjectStoreError as error:
                 if not self._patient or isinstance(error, StoreUrlError):
                     raise
+                self._require_same_stores()
                 if not self._trouble:
                     _log.warning("a store does not work; trying again", why=str(error))
                 self._trouble = str(error)
             self._sleep(backoff.next())
+
+    def _require_same_stores(self) -> None:
+        """Raises Replacement, so that nobody waits for ever at a store's former address."""
+        for volume in self._client.own_volumes():
+            place, url = self._places.get(volume.id), VolumeSettings.parse(volume.settings_json).store_url
+            if place is not None and url != (place.source if self._store else place.target):
+                raise Replacement(f"the store of volume {volume.name} was changed")
 
     def _report(self, index: int = 0, now_ns: int = 0) -> None:
         """Report the progress to the mirror, if it has changed."""

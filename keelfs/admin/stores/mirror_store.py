@@ -15,11 +15,13 @@ from contextlib import closing
 from typing import Final
 
 from keelfs.admin.stores import store_owner
+from keelfs.admin.stores.store_owner import Sameness
 from keelfs.admin_client import AdminClient
+from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
-from keelfs.objects import ownership
+from keelfs.objects import ownership, policies
 from keelfs.objects.object_store import ObjectMissing, ObjectStore, ObjectStoreError, store_errors
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
@@ -33,8 +35,8 @@ def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: 
     volumes = list(volumes)
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:
         store.probe()
-        if any(store_owner.has_data_in(store, volume, unknown=False) for volume in volumes):
-            raise ClientError(f"the source's data is in {url}; omit --store to use the same store", exit_code=ExitCode.USAGE)
+        for volume in volumes:
+            _require_other(store, url, volume)
         whose = _read(store)
         if whose is None and not adopt and any(info.key != NOTE for info in store.list("")):
             raise ClientError(
@@ -45,9 +47,23 @@ def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: 
             raise ClientError(
                 f"{url} is the store of another mirror ({whose[0]}). If that mirror no longer exists, --adopt uses its objects"
             )
+        policies.require(url, {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}, say)
         if adopt:
             store_owner.vacate(store, volumes)
         _write(store, mirror, whose[1] if whose is not None else {})
+
+
+def _require_other(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> None:
+    """Refuse a store that is the volume's own, or may be. Raises ClientError, ObjectStoreError."""
+    for source in store_owner.store_urls(volume):
+        found = store_owner.compare(store, source, volume)
+        if found is Sameness.SAME:
+            raise ClientError(f"the source's data is in {url}; omit --store to use the same store", exit_code=ExitCode.USAGE)
+        if found is Sameness.UNKNOWN and store_owner.has_record(store, volume):
+            raise ClientError(
+                f"{url} may be the source's store under another address: it has objects of volume {volume.name}, and {source} "
+                "does not answer as that volume's store. Make that address work here, or choose an empty store for the mirror"
+            )
 
 
 def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:

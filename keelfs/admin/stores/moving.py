@@ -1,4 +1,4 @@
-"""Moving a volume's data to another store while it is in use.
+"""Moving a volume's data to another store while it is in use, or following its store to another address.
 
     1. Test the new store, and claim it for this volume.
     2. Set the new store in the volume's settings, and the old one as `far_store`. Mounts learn of it at once. They write to the
@@ -9,84 +9,193 @@
        so that a mount that comes back sets its files aside whole.
 
 After a failure, the same command continues. The volume can be used all the time, as long as both stores work.
+
+An address does not tell which store it leads to (store_owner.compare). If the new one is shown to lead to the present store,
+only the setting changes. If the old one does not answer, a store with the volume's ownership record may be the same one, or a
+copy. It must have every block, and then goes through all steps, which find nothing to copy: a mount may still commit an object
+that only the old store has.
 """
 
 from __future__ import annotations
 
+import heapq
 import json
 import time
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
+from itertools import count, islice
 from typing import Final
 
 from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin.stores.mirror_copying import MirrorCopier
+from keelfs.admin.stores.store_owner import Sameness
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
-from keelfs.objects import sharing
+from keelfs.objects import policies, sharing
+from keelfs.objects.inventory import Inventory
+from keelfs.objects.layout import block_size
 from keelfs.objects.object_store import ObjectStore, store_errors
 from keelfs.objects.stores import make_store, open_store
+from keelfs.objects.tiered_store import holds
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.protos import admin_pb2
+from keelfs.protos import activity_pb2, admin_pb2
 
 #: A mount commits written data within 5 s. The move waits longer than that, so that step 4 refuses no ordinary write.
 SETTLE_S: Final = 10.0
 _FOLLOW_S: Final = 120.0
 _POLL_S: Final = 0.2
+_BATCH: Final = 500_000  # slices in memory
+_SUSPECTS_MAX: Final = 100
+_NAMED_MAX: Final = 10
+_MOUNTS_PAGE: Final = 500
+_BOTH_STAY: Final = "The volume continues to use both stores; 'keelfs fsck' lists the files that need the old one"
 
 
-def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *, settle_s: float = SETTLE_S) -> None:
-    """Move the volume's data to `url`. Raises ClientError; calling it again continues."""
+def move(
+    client: AdminClient, name: str, url: str, say: Callable[[str], None], *, force: bool = False, settle_s: float = SETTLE_S
+) -> None:
+    """Make `url` the volume's only store. `force`: begin even if it is a copy that lacks objects. Raises ClientError; calling
+    it again continues."""
     volume = client.volume(name)
-    settings = VolumeSettings.parse(volume.settings_json)
-    if settings.previous_store and settings.store_url != url:
-        raise ClientError(
-            f"the data of volume {name} is still being moved from {settings.previous_store} to {settings.store_url}. Finish "
-            f"that first, with --store '{settings.store_url}'",
-            exit_code=ExitCode.USAGE,
-        )
-    if settings.store_url == url and not settings.previous_store:
+    began_at = store_owner.store_urls(volume)
+    if began_at == [url]:
         return
     with store_errors("a store does not work", "Repeat the command to continue."):
-        if not settings.previous_store and not _begin(client, volume, url, say):
-            return
-        old = settings.previous_store or settings.store_url
-        copy = partial(_copy, name=name, old=old)
-        say(f"volume {name} now writes to {url}; copying its data from {old}")
-        _in_group(client, name, copy)
-        _in_group(client, name, partial(_wait_for_mounts, name=name))
-        time.sleep(settle_s)
-        since = VolumeSettings.parse(client.volume(name).settings_json).store_since
-        client.set_volume(name, json.dumps({"slices_min": since}))
-        _in_group(client, name, copy)
-        client.set_volume(name, json.dumps({"far_store": ""}))
-        _withdraw(volume, old)
-    prefixes = ", ".join(f"{prefix}/" for prefix in (settings.prefix or name, f"_backups/{settings.prefix or name}"))
-    say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")
+        if began_at[0] != url:
+            _begin(client, volume, url, say, force=force)
+        if old := VolumeSettings.parse(client.volume(name).settings_json).previous_store:
+            _finish(client, volume, url, old, say, settle_s)
+        else:
+            say(f"{url} is the volume's present store under another address; nothing needs to be copied")
+    left = began_at[-1]
+    if others := [one.name for one in client.volumes() if not one.destroyed and left in store_owner.store_urls(one)]:
+        more = f" and {len(others) - _NAMED_MAX} more" if len(others) > _NAMED_MAX else ""
+        say(f"other volumes still have the store {left}: {', '.join(others[:_NAMED_MAX])}{more}")
 
 
-def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None]) -> bool:
-    """Make the volume write to the new store. Returns whether there is anything to copy."""
+def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None], *, force: bool) -> None:
+    """Make the volume write to the store at `url`. Of its stores so far, one that is not the same stays as `far_store`."""
     require_no_mount(url)
     if make_store(url):
         say(f"created {url}")
     with closing(open_store(url)) as store:
         store.probe()
-        if store_owner.has_data_in(store, volume, unknown=False):
-            client.set_volume(volume.name, json.dumps({"store": url}))
-            say(f"{url} is the volume's present store under another address; nothing needs to be copied")
-            return False
-        mirror_store.require_none(store)
-        _require_free(store, volume, url)
-        store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
-    before = VolumeSettings.parse(volume.settings_json).store_url
-    # The backups stay where they are, so that the new store has none: the next one is due now.
-    client.set_volume(volume.name, json.dumps({"store": url, "far_store": before, "backup_last_s": 0}))
-    return True
+        found = {one: store_owner.compare(store, one, volume) for one in store_owner.store_urls(volume)}
+        others, unknown = ([one for one in found if found[one] is kind] for kind in (Sameness.OTHER, Sameness.UNKNOWN))
+        is_present = next(iter(found.values())) is Sameness.SAME
+        may_be_known = Sameness.SAME in found.values() or (bool(unknown) and store_owner.has_record(store, volume))
+        if len(found) > 1 and not may_be_known:
+            now, before = found
+            raise ClientError(
+                f"the data of volume {volume.name} is still being moved from {before} to {now}. Finish that first, with "
+                f"--store '{now}'",
+                exit_code=ExitCode.USAGE,
+            )
+        if may_be_known and not force:
+            _require_complete(client, volume, store, others, unknown)
+        prefixes = [prefix for _, prefix in VolumeSettings.parse(volume.settings_json).objects(volume.name).prefixes()]
+        if may_be_known:  # a refusal would keep the volume from its data
+            for one in policies.check(url, prefixes=prefixes):
+                say(f"warning: {one.text}")
+        if not is_present:
+            mirror_store.require_none(store)
+            _require_free(store, volume, url)
+            if not may_be_known:
+                policies.require(url, prefixes, say)
+            store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
+    # The backups stay where they are, so the new store may have none: the next one is due now.
+    moved = {} if is_present else {"far_store": (others or unknown)[0], "backup_last_s": 0}
+    client.set_volume(volume.name, json.dumps({"store": url, **moved}))
+
+
+def _finish(
+    client: AdminClient, volume: admin_pb2.Volume, url: str, old: str, say: Callable[[str], None], settle_s: float
+) -> None:
+    """Steps 3 to 5."""
+    name = volume.name
+    with closing(open_store(url, create=False)) as store:
+        found = store_owner.compare(store, old, volume)
+
+        def complete(group: AdminClient) -> None:
+            if found is Sameness.OTHER:
+                _copy(group, name, old)
+            elif lacking := _lacking(group, volume, [store]):
+                with store_errors(f"{url} lacks blocks, for example {lacking}, and {old} does not work", _BOTH_STAY):
+                    _copy(group, name, old)
+
+        say(f"volume {name} now writes to {url}" + (f"; copying its data from {old}" if found is Sameness.OTHER else ""))
+        _in_group(client, name, complete)
+        _in_group(client, name, partial(_wait_for_mounts, name=name))
+        time.sleep(settle_s)
+        since = VolumeSettings.parse(client.volume(name).settings_json).store_since
+        client.set_volume(name, json.dumps({"slices_min": since}))
+        _in_group(client, name, complete)
+        found = store_owner.compare(store, old, volume)
+    client.set_volume(name, json.dumps({"far_store": ""}))
+    if found is Sameness.OTHER:
+        _withdraw(volume, old)
+        prefix = VolumeSettings.parse(volume.settings_json).prefix or name
+        rest = f"{old} keeps its objects; those below {prefix}/, _backups/{prefix}/ are no longer used"
+    elif found is Sameness.SAME:
+        rest = f"{old} is the same store under another address"
+    else:
+        rest = f"{old} does not answer as the volume's store. It may be the same store, so delete nothing there"
+    say(f"all data of volume {name} is in {url}. {rest}")
+
+
+def _require_complete(
+    client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, others: Sequence[str], unknown: Sequence[str]
+) -> None:
+    """Refuse a store that looks like one of the volume's, but lacks objects that none of the `others` has. Whoever completes
+    such a copy with a program that synchronizes buckets would delete what the mounts have written there."""
+    with ExitStack() as stack:
+        stores = [store, *(stack.enter_context(closing(open_store(url, create=False))) for url in others)]
+        lacking = _lacking(client.of_volume(volume.name), volume, stores)
+    if lacking:
+        silent = f", and {unknown[0]} does not answer as its store" if unknown else ""
+        raise ClientError(
+            f"{store.url} lacks blocks of volume {volume.name}, for example {lacking}{silent}. It may be an incomplete copy, "
+            "so the volume is unchanged. Complete the copy, or bring the old store back, and repeat the command. If these "
+            "blocks are lost, add --force"
+        )
+
+
+def _lacking(client: AdminClient, volume: admin_pb2.Volume, stores: Sequence[ObjectStore]) -> str:
+    """The key of a block that the volume needs and none of the stores has; empty if there is none."""
+    settings, number = VolumeSettings.parse(volume.settings_json), client.volume(volume.name).id
+    names, unit = settings.objects(volume.name), settings.block_bytes
+    listed = {
+        prefix: [Inventory(prefix, unit, one.list(f"{prefix}/chunks/"), compressed=names.compressed) for one in stores]
+        for _, prefix in names.prefixes()
+    }
+
+    def unlisted() -> Iterator[tuple[int, int]]:
+        for piece in client.slices_in_use(copies=True):
+            for slice_id, size, owner in zip(piece.used, piece.sizes, piece.volumes, strict=True):
+                if owner == number:
+                    origin, there = names.place(slice_id)
+                    if not any(one.has(there, size) for one in listed[origin.prefix]):
+                        yield slice_id, size
+
+    def absent(slice_id: int, size: int) -> str:
+        sizes = (block_size(size, index, unit) for index in range(-(-size // unit)))
+        blocks = ((names.key(slice_id, index, length), length) for index, length in enumerate(sizes))
+        return next((key for key, length in blocks if not any(holds(one, key, length) for one in stores)), "")
+
+    after, is_cut = 0, True
+    while is_cut:
+        batch = heapq.nsmallest(_BATCH, (one for one in unlisted() if one[0] > after))
+        # A slice may be newer than the listing, or have been deleted since the server has named it.
+        found = dict(islice(((one, key) for one, size in batch if (key := absent(one, size))), _SUSPECTS_MAX))
+        if found and (key := next((found[one] for one, _ in unlisted() if one in found), "")):
+            return key
+        is_cut = len(found) == _SUSPECTS_MAX or len(batch) == _BATCH
+        after = max(found) if len(found) == _SUSPECTS_MAX else batch[-1][0] if batch else 0
+    return ""
 
 
 def _require_free(store: ObjectStore, volume: admin_pb2.Volume, url: str) -> None:
@@ -122,7 +231,8 @@ def _copy(client: AdminClient, name: str, old: str) -> None:
 
 
 def _wait_for_mounts(client: AdminClient, name: str) -> None:
-    """Wait until every mount has reconnected. They were disconnected when the store changed, and read the settings again."""
+    """Wait until every mount has reconnected, and has uploaded what was waiting for a store. They were disconnected when the
+    store changed, and read the settings again."""
     until_s = time.monotonic() + _FOLLOW_S
     while away := [one.client for one in client.of_volume(name).status().sessions if one.volume == name and not one.connected]:
         if time.monotonic() > until_s:
@@ -131,6 +241,28 @@ def _wait_for_mounts(client: AdminClient, name: str) -> None:
                 exit_code=ExitCode.PARTIAL,
             )
         time.sleep(_POLL_S)
+    # After an outage a mount has a backlog with old slice numbers, which step 4 would refuse.
+    since_s = time.monotonic()
+    while busy := [one.client for one in _mounts(client, name) if _waits_since(one, since_s)]:
+        if time.monotonic() > until_s:
+            raise ClientError(
+                f"a mount still waits for the store: {busy[0]}. Its log says why. Until it has stored its data, the volume "
+                "uses both stores; repeat the command then",
+                exit_code=ExitCode.PARTIAL,
+            )
+        time.sleep(_POLL_S)
+
+
+def _mounts(client: AdminClient, name: str) -> Iterator[activity_pb2.Mount]:
+    for offset in count(0, _MOUNTS_PAGE):
+        page = client.mounts(activity_pb2.MountsRequest(volume=name, sort="host", offset=offset, limit=_MOUNTS_PAGE)).mounts
+        yield from page
+        if len(page) < _MOUNTS_PAGE:
+            return
+
+
+def _waits_since(mount: activity_pb2.Mount, since_s: float) -> bool:
+    return mount.dirty_bytes > 0 and mount.longest_store_wait_ms > 1000 * (time.monotonic() - since_s)
 
 
 def _withdraw(volume: admin_pb2.Volume, old: str) -> None:

@@ -55,6 +55,14 @@ class Effort(enum.Enum):
     FORCED = frozenset(Fate)
 
 
+class Sameness(enum.Enum):
+    """Whether two addresses lead to one store."""
+
+    SAME = "same"
+    OTHER = "other"
+    UNKNOWN = "unknown"
+
+
 class _Finding(NamedTuple):
     fate: Fate
     why: str
@@ -111,7 +119,7 @@ def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection
     cluster = client.members().cluster_id
     for volume in client.volumes():
         is_this = volume.loading and volume.name == name  # an earlier attempt of the same load
-        if not is_this and not volume.destroyed and _uses(volume, prefixes) and has_data_in(store, volume, unknown=True):
+        if not is_this and not volume.destroyed and _uses(volume, prefixes) and may_have_data_in(store, volume):
             raise ClientError(
                 f"volume {volume.name!r} of this cluster uses these objects; omit --adopt, "
                 "or destroy that volume first if it is a copy that you no longer need"
@@ -127,6 +135,11 @@ def is_owner(store: ObjectStore, volume: admin_pb2.Volume, prefix: str) -> bool:
     """Whether the volume is recorded as the owner below the prefix, in any cluster. Raises ObjectStoreError."""
     found = ownership.read(store, prefix)
     return found is not None and found.volume == VolumeSettings.parse(volume.settings_json).uuid
+
+
+def has_record(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
+    """Whether this is a store of the volume, or a copy of one. Raises ObjectStoreError."""
+    return any(is_owner(store, volume, prefix) for prefix in owned_prefixes(volume))
 
 
 def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
@@ -162,19 +175,27 @@ def _uses(volume: admin_pb2.Volume, prefixes: Collection[str]) -> bool:
     return any(prefix in prefixes for _, prefix in objects.prefixes())
 
 
-def has_data_in(store: ObjectStore, volume: admin_pb2.Volume, *, unknown: bool) -> bool:
-    """Whether the volume has its data in this store, whatever its URL. `unknown`: the answer when the volume's store cannot be
-    reached from here."""
+def compare(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> Sameness:
+    """Whether `url`, an address in the volume's settings, leads to this store. It leads to another one only if the volume's
+    ownership record is there: an address may also lead nowhere, or to an empty directory of the same name on this machine."""
+    try:
+        with closing(open_store(url, create=False)) as other:
+            if ownership.same_place(store, other):
+                return Sameness.SAME
+            return Sameness.OTHER if has_record(other, volume) else Sameness.UNKNOWN
+    except ObjectStoreError:
+        return Sameness.UNKNOWN
+
+
+def may_have_data_in(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
+    """False only if all of the volume's stores are known to be others."""
+    return any(compare(store, url, volume) is not Sameness.OTHER for url in store_urls(volume))
+
+
+def store_urls(volume: admin_pb2.Volume) -> list[str]:
+    """The URL of the volume's store, and that of its previous one during a move."""
     settings = VolumeSettings.parse(volume.settings_json)
-    for url in filter(None, (settings.store_url, settings.previous_store)):
-        try:
-            with closing(open_store(url, create=False)) as other:
-                if ownership.same_place(store, other):
-                    return True
-        except ObjectStoreError:
-            if unknown:
-                return True
-    return False
+    return [url for url in (settings.store_url, settings.previous_store) if url]
 
 
 def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort) -> None:
@@ -208,7 +229,7 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
             for group, volume in _candidates(client, owner):
                 standing = group.mirror_status()
                 is_owned = (volume.owner or cluster) == owner.cluster and not (standing.mirrors or standing.replaced_by)
-                if is_owned and has_data_in(store, volume, unknown=True):
+                if is_owned and may_have_data_in(store, volume):
                     return _LIVES
             return _GONE
     except ClientError as error:

@@ -207,7 +207,8 @@ def set_volume(
     durability: DurabilityOption = None,
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
-    store: Annotated[str, typer.Option(help="Move the data to this object store while the volume is in use.")] = "",
+    store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
+    force: Annotated[bool, typer.Option("--force", help="With --store: even if it is a copy that lacks blocks.")] = False,
     add_source: Annotated[
         list[str] | None,
         typer.Option(
@@ -249,7 +250,7 @@ def set_volume(
         changed = client.set_volume(name, json.dumps(changes)) if changes else None
         if store:
             configure_logs("warning", settings().log_format, None)
-            move(client, name, store, say)
+            move(client, name, store, say, force=force)
         if store or changed is None:
             changed = client.volume(name)
     if not as_json:
@@ -333,20 +334,17 @@ def claim_volume(
     say(f"the objects of volume {volume.name} belong to this cluster")
 
 
-def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> str:
-    """Why the volume's objects must not be deleted with it; empty if they are its own, or the store does not answer."""
+def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
+    """Why the volume's objects must not be deleted with it: they are another's, or the store does not tell whose they are."""
     from keelfs.admin.stores.store_owner import claim
-    from keelfs.objects.object_store import ObjectStoreError
     from keelfs.objects.stores import open_store
 
     try:
         with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
             claim(client, volume, store)
-    except ObjectStoreError:
-        return ""  # removing them will fail as well, and say so
     except ClientError as error:
-        return str(error)
-    return ""
+        return error
+    return None
 
 
 def destroy_volume(
@@ -371,7 +369,7 @@ def destroy_volume(
         foreign = _foreign(client, volume)
         reply = client.destroy_volume(name, force=force)
     from keelfs.admin.backup.backup_rounds import stored
-    from keelfs.objects.object_store import store_errors
+    from keelfs.objects.object_store import ObjectStoreError, store_errors
     from keelfs.objects.purge import purge_volume
     from keelfs.objects.stores import open_store
 
@@ -379,6 +377,11 @@ def destroy_volume(
     objects, removed = settings.objects(name), 0
     if volume.loading:  # it has adopted nothing yet, and the dump may be loaded again
         objects = replace(objects, origins={number: one._replace(owned=False) for number, one in objects.origins.items()})
+    if isinstance(foreign, ObjectStoreError):
+        raise ClientError(
+            f"the volume is destroyed, but none of its objects were removed from {settings.store_url}: {foreign}. Unless "
+            f"another volume has adopted them, remove those below {objects.prefix}/ with the store's own tools."
+        )
     if foreign:
         say(f"no objects were removed: {foreign}")
     else:

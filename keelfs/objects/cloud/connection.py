@@ -31,6 +31,7 @@ from keelfs.objects.cloud.http import ANSWER_BYTES_MAX, Answer, Http
 from keelfs.objects.cloud.s3 import S3Account
 from keelfs.objects.cloud.signing import Signer, query_of
 from keelfs.objects.object_store import (
+    KEYS_FOLDERS,
     KEYS_VARIABLE,
     Keys,
     KeysRefused,
@@ -55,6 +56,7 @@ _DENIED_S: Final = 10.0
 _DENIED_PAUSE_S: Final = 60.0
 _CORRECTIONS: Final = 3  # of one request: its region, its time and its credentials
 _KEYS_BYTES_MAX: Final = 64 << 10
+_ENVIRONMENT: Final = "the environment"
 _REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
 _NAMED_REGION: Final = re.compile(rb"<Region>([\w-]{1,64})</Region>")
 
@@ -80,6 +82,7 @@ class Connection:
         self._account: Account | None = None
         self._last: tuple[Account, Secret] | None = None
         self._stamps: object = None
+        self._advice = ""  # for refused keys
         self._looked_s = self._searched_s = -math.inf
         self._first_denied_s = self._last_denied_s = -math.inf
         self._ahead_s = 0.0
@@ -138,6 +141,8 @@ class Connection:
         if answer.status < 300 or answer.status in expected:
             return answer
         error = faults.refusal(answer, doing, missing, is_secret="sas_token" in secret)
+        if isinstance(error, KeysRefused) and not self._profile:
+            error = KeysRefused(f"{str(error).rstrip('.')}. {self._advice}")
         error.transient |= self.was_accepted and isinstance(error, ObjectDenied) and self._may_pass(error)
         raise error
 
@@ -166,7 +171,7 @@ class Connection:
             self._stamps, self._account = self._search()
         elif self._clock() >= self._looked_s + _LOOK_S:
             self._looked_s = self._clock()
-            if self._stamps != _stamps(self._account.files):
+            if self._stamps != self._present_stamps(self._account):
                 self._search_again()
         return self._account
 
@@ -204,17 +209,22 @@ class Connection:
             _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
 
     def _search(self) -> tuple[object, Account]:
-        """The given keys win over the file of keys, and that over the environment. Those of two places are never mixed."""
+        """The given keys win over the files of keys, and those over the environment. Those of two places are never mixed."""
         self._looked_s = self._searched_s = self._clock()
-        start, before = self.bucket.cloud.variables, _stamps(())
-        places = (dict(self._keys), _keys_in_file(self.bucket), os.environ)
-        variables = next((one for one in places if any(name.startswith(start) for name in one)), {})
-        account = _ACCOUNTS[self.bucket.scheme](self.bucket, variables, self._profile)
-        return before + _stamps(account.files)[1:], account  # each stamp is older than the reading of its file
+        start, files = self.bucket.cloud.variables, _files_of_keys(self.bucket)
+        before = _stamps(files)
+        places = {"": dict(self._keys), **{path: _keys_in_file(self.bucket, path) for path in files}, _ENVIRONMENT: os.environ}
+        place = next((place for place, one in places.items() if any(name.startswith(start) for name in one)), _ENVIRONMENT)
+        account = _ACCOUNTS[self.bucket.scheme](self.bucket, places[place], self._profile)
+        self._advice = _advice(place, files)
+        return before + _stamps(account.files), account  # each stamp is older than the reading of its file
+
+    def _present_stamps(self, account: Account) -> list[object]:
+        return _stamps([*_files_of_keys(self.bucket), *account.files])
 
     def _search_again(self) -> None:
         """The old credentials stay if there are no new ones: their file may be half written."""
-        is_changed = self._account is not None and self._stamps != _stamps(self._account.files)
+        is_changed = self._account is not None and self._stamps != self._present_stamps(self._account)
         if is_changed or self._clock() >= self._searched_s + _LOOK_S:
             with contextlib.suppress(ObjectStoreError):
                 stamps, account = self._search()
@@ -229,25 +239,40 @@ def _region_in(answer: Answer) -> str:
 
 
 def _stamps(files: Sequence[str]) -> list[object]:
-    """Of the file of keys, and of these files."""
-
     def stamp(path: str) -> object:
         try:
             found = os.stat(path)
         except OSError:
             return None
-        return found.st_ino, found.st_size, found.st_mtime_ns
+        return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns  # the last: for a chmod
 
-    return [stamp(path) for path in (os.environ.get(KEYS_VARIABLE, ""), *files)]
+    return [stamp(path) for path in files]
 
 
-def _keys_in_file(bucket: Bucket) -> dict[str, str]:
+def _files_of_keys(bucket: Bucket) -> list[str]:
+    """In the order of priority. The last ones need no setting, so they reach a process that has started with other keys."""
+    named = os.environ.get(KEYS_VARIABLE)
+    return [*([named] if named else []), *(f"{os.path.expanduser(one)}/{bucket.bucket}.env" for one in KEYS_FOLDERS)]
+
+
+def _advice(place: str, files: Sequence[str]) -> str:
+    if not place:
+        return "If the keys have changed, give the new ones"
+    if place != _ENVIRONMENT:
+        return f"The keys are from {place}. If they have changed, replace them there; running processes read it again"
+    return (
+        f"If the keys have changed, put the new ones into {files[-1]} or {files[-2]}, as NAME=VALUE; running processes use "
+        "such a file if they may read it"
+    )
+
+
+def _keys_in_file(bucket: Bucket, path: str) -> dict[str, str]:
     """Its lines are NAME=VALUE, perhaps as for a shell. To ignore those would silently select other credentials."""
-    if not (path := os.environ.get(KEYS_VARIABLE)):
-        return {}
     try:
         with open(path, errors="replace") as file:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]
     except OSError as error:
+        if path != os.environ.get(KEYS_VARIABLE):  # it is missing, or is for other users
+            return {}
         raise no_credentials(bucket, f"cannot read {path}, which {KEYS_VARIABLE} names: {error.strerror}") from None
     return {name.strip().removeprefix("export ").strip().upper(): value.strip().strip("'\"") for name, _, value in lines}

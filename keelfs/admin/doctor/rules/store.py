@@ -11,7 +11,8 @@ from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.base.console import duration_text
 
 IF_FAILED: Final = (
-    "check that the store is running, that this machine reaches it, and the credentials (with presigned URLs: the servers')"
+    "check that the store is running, that this machine reaches it, and the credentials (with presigned URLs: the servers'); "
+    "if it has another address now: keelfs volume set URL --store NEW"
 )
 _LATENCY_MAX_S: Final = 0.2
 _OFFSET_MAX_S: Final = 60.0
