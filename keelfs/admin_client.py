@@ -290,8 +290,10 @@ class AdminClient:
         """The number below which the volume must delete no slice, because listed backups may need it."""
         return int(self._call("KeptForBackups", admin_pb2.RunBackupRequest(volume=volume), reads=True).slices_below)
 
-    def note_rehearsal(self, archive: str, error: str, warning: str) -> None:
-        self._call("NoteRehearsal", admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning), reads=True)
+    def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
+        """`needs_base`: the latest state in the store is damaged, so the leader writes it again."""
+        request = admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning, needs_base=needs_base)
+        self._call("NoteRehearsal", request, reads=True)
 
     # dumps
 

@@ -1027,6 +1027,7 @@ class BackupStatus(_message.Message):
     SINCE_S_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    HAS_STATE_FIELD_NUMBER: _builtins.int
     REHEARSED_S_FIELD_NUMBER: _builtins.int
     REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
@@ -1040,6 +1041,8 @@ class BackupStatus(_message.Message):
     """the age of the oldest change that the store lacks; at most that of the leadership"""
     error: _builtins.str
     """why the last attempt to write failed; empty = it did not"""
+    has_state: _builtins.bool
+    """the leader has found or written a complete state in the store; otherwise `lag_ms` says little"""
     rehearsed_s: _builtins.int
     """0 = never"""
     rehearsal_error: _builtins.str
@@ -1055,13 +1058,14 @@ class BackupStatus(_message.Message):
         since_s: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         error: _builtins.str = ...,
+        has_state: _builtins.bool = ...,
         rehearsed_s: _builtins.int = ...,
         rehearsal_error: _builtins.str = ...,
         rehearsal_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2501,11 +2505,14 @@ class BackupSettings(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_FORMER_FIELD_NUMBER: _builtins.int
     is_set: _builtins.bool
     """they were set up, or turned off"""
     archive: _builtins.str
     store: _builtins.str
     secret: _builtins.bytes
+    has_ended_former: _builtins.bool
+    """of SetBackups: the former archive was this cluster's, and says now that it has ended"""
     @_builtins.property
     def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """of SetBackups: the Raft groups that have not confirmed the change"""
@@ -2518,10 +2525,11 @@ class BackupSettings(_message.Message):
         store: _builtins.str = ...,
         secret: _builtins.bytes = ...,
         groups_behind: _abc.Iterable[_builtins.int] | None = ...,
+        has_ended_former: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "has_ended_former", b"has_ended_former", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2644,19 +2652,22 @@ class NoteRehearsalRequest(_message.Message):
     ARCHIVE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    NEEDS_BASE_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     error: _builtins.str
     warning: _builtins.str
+    needs_base: _builtins.bool
     def __init__(
         self,
         *,
         archive: _builtins.str = ...,
         error: _builtins.str = ...,
         warning: _builtins.str = ...,
+        needs_base: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -300,8 +300,6 @@ class ArchivedBase(_message.Message):
     STATE_BYTES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
-    EPOCH_FIELD_NUMBER: _builtins.int
-    REPLACED_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     next_slice: _builtins.int
     created_ns: _builtins.int
@@ -311,12 +309,6 @@ class ArchivedBase(_message.Message):
     cluster_id: _builtins.str
     admins: _builtins.str
     """of the Raft cluster that wrote it"""
-    epoch: _builtins.int
-    """its number of promotions"""
-    @_builtins.property
-    def replaced(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """the timelines before this one, also those that were deleted since"""
-
     def __init__(
         self,
         *,
@@ -328,16 +320,36 @@ class ArchivedBase(_message.Message):
         state_bytes: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
         admins: _builtins.str = ...,
-        epoch: _builtins.int = ...,
-        replaced: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "epoch", b"epoch", "next_slice", b"next_slice", "parts", b"parts", "replaced", b"replaced", "state_bytes", b"state_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ArchivedBase: _TypeAlias = ArchivedBase  # noqa: Y015
+
+@_typing.final
+class ArchivedTimeline(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_NS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    created_ns: _builtins.int
+    epoch: _builtins.int
+    def __init__(
+        self,
+        *,
+        created_ns: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_ns", b"created_ns", "epoch", b"epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ArchivedTimeline: _TypeAlias = ArchivedTimeline  # noqa: Y015
 
 @_typing.final
 class ArchivedPart(_message.Message):

@@ -64,6 +64,12 @@ class SliceSet:
         return page is not None and bool(page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] >> (number & 7) & 1)
 
 
+def is_kept(slice_id: int, kept_below: int) -> bool:
+    """Whether a listed backup may need a slice, if it may need the volume's own slices below this number. A slice that came
+    with a dump is older than any backup of its volume."""
+    return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
+
+
 class Needed(NamedTuple):
     """The slices that the metadata refers to, at one moment."""
 
@@ -72,11 +78,11 @@ class Needed(NamedTuple):
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
-    kept_below: int = 0  # listed backups may need the slices below this number; if any, also all adopted ones
+    kept_below: int = 0  # see `is_kept`
 
     def kind(self, slice_id: int) -> Kind:
         slice_id |= self.origin << ORIGIN_SHIFT
-        if slice_id in self.used or slice_id < self.kept_below or (self.origin and self.kept_below):
+        if slice_id in self.used or is_kept(slice_id, self.kept_below):
             return Kind.LIVE
         if slice_id in self.doomed:
             return Kind.QUEUED

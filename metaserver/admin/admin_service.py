@@ -120,14 +120,11 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         leader_state = self._leader_state()
         await self._reported(request.name)
         volume = self._find(request.name)
-        attached = [session for session in leader_state.sessions if session.volume == volume.id]
-        if moves.find(self._txn, volume.id).is_under_way:
-            raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is moving to another Raft group; wait for that")
-        if not request.force and not volume.destroyed:
-            self._require_unused(volume, len(attached))
+        self._require_destroyable(leader_state, volume, force=request.force)
         if request.check_only:
             return admin_pb2.DestroyVolumeReply()
         async with leader_state.volume_backups.destroying(volume):
+            self._require_destroyable(leader_state, volume, force=request.force)  # the store may have taken seconds
             # The first step marks the volume, so that no client can attach any more.
             removed = inodes = await _destroy_step(leader_state, volume, call.identity)
             for session in [session for session in leader_state.sessions if session.volume == volume.id]:
@@ -215,6 +212,12 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
                 _require(await leader_state.writes.call(ops.FinishDeletes(gone)), volume.name)
             count += len(gone)
         return count
+
+    def _require_destroyable(self, leader_state: LeaderState, volume: Volume, *, force: bool) -> None:
+        if moves.find(self._txn, volume.id).is_under_way:
+            raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is moving to another Raft group; wait for that")
+        if not force and not volume.destroyed:
+            self._require_unused(volume, sum(session.volume == volume.id for session in leader_state.sessions))
 
     def _require_unused(self, volume: Volume, attached: int) -> None:
         if attached:

@@ -60,7 +60,8 @@ class BackupAdmin(AdminPortService):
         if before is not None and before.archive not in ("", wanted.archive):
             why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
             with contextlib.suppress(*FAILURES):  # often that store is why the settings change
-                await asyncio.wait_for(in_thread(_end, before, why), WAIT_S / 2)
+                ending = in_thread(_end, before, self._resources.cluster_id(), why)
+                reply.has_ended_former = await asyncio.wait_for(ending, WAIT_S / 2)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply
@@ -117,7 +118,10 @@ class BackupAdmin(AdminPortService):
     @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
         texts = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
-        require_success(await self._leader_state().writes.call(ops.NoteRehearsal(*texts), by=call.identity))
+        leader_state = self._leader_state()
+        require_success(await leader_state.writes.call(ops.NoteRehearsal(*texts), by=call.identity))
+        if request.needs_base:
+            leader_state.archiver.want_base()
         return admin_pb2.NoteRehearsalReply()
 
 
@@ -137,9 +141,9 @@ def _continued_or_created(before: BackupSettings | None, new: BackupSettings) ->
         return new
 
 
-def _end(settings: BackupSettings, why: str) -> None:
+def _end(settings: BackupSettings, cluster_id: str, why: str) -> bool:
     with contextlib.closing(open_store(settings.store, create=False)) as store:
-        Archive(store, settings.archive, settings.secret).end(why)
+        return Archive(store, settings.archive, settings.secret).end(cluster_id, why)
 
 
 def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb2.BackupStatus:
@@ -152,6 +156,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
     if settings.store:
         told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
         told.since_s, told.lag_ms, told.error = settings.since_s, int(archiver.lag_s * 1000), archiver.error
+        told.has_state = archiver.timeline is not None
         told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
         told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning
     return told

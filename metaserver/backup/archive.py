@@ -1,25 +1,29 @@
 """The backups of one cluster in an object store. All calls block.
 
-    _backups/clusters/ID                                       exists as long as the archive
-    _backups/ID/ended                                          the cluster no longer writes here, and why
-    _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE               describes a base: a state image. Written after its parts
-    _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER        the chunks of that image
-    _backups/ID/log/GROUP/TIMELINE/LAST_AFTER                  a segment: the changelog's records after one index, up to another
-    _backups/ID/volumes/UUID/latest_GROUP_CHECKSUM             a volume that the group's latest state has
-    _backups/ID/volumes/UUID/NAME_GROUP_TIMELINE_INDEX_SLICE   an earlier backup of that volume
+    _backups/clusters/ID                                    exists as long as the archive
+    _backups/ID/timelines/GROUP/TIMELINE                    a timeline has begun. These are never deleted
+    _backups/ID/ended/TIMELINE                              the cluster of this timeline no longer writes here, and why
+    _backups/ID/bases/GROUP/TIMELINE/INDEX_NONCE            describes a base: a state image. Written after its parts
+    _backups/ID/parts/GROUP/TIMELINE/INDEX_NONCE/NUMBER     the chunks of that image
+    _backups/ID/log/GROUP/TIMELINE/LAST_AFTER               a segment: the changelog's records after one index, up to another
+    _backups/ID/volumes/UUID/latest_GROUP_CHECKSUM          a volume that the group's latest state has
+    _backups/ID/volumes/UUID/TIME_NUMBER_GROUP_TIMELINE_INDEX_SLICE      an earlier backup of that volume
 
 A *timeline* is one history of a Raft group. A restore, a recovery or a promotion begins the next one.
 
 Each object is compressed, and encrypted with a key of its own, which the recovery key wraps. Its name is authenticated with it.
-So whoever has only the store's keys can delete objects, but can neither read, forge nor exchange them.
+Listings are trusted without reading the objects, so the names that they show end with a dot and an HMAC. Whoever has only the
+store's keys can therefore delete objects, but can neither read, forge nor exchange them.
 
     MAGIC | ID of the recovery key, 8 bytes | wrapped key, 40 bytes | AES-256-GCM of: size u64 | zstd frame of a message
 """
 
 from __future__ import annotations
 
+import hmac
 import re
 import secrets
+import time
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -34,7 +38,7 @@ from keelfs.base.errors import ClientError
 from keelfs.objects import cipher
 from keelfs.objects.compression import Compression, compress, decompress
 from keelfs.objects.key_source import key_id
-from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, Seekable
+from keelfs.objects.object_store import ObjectInfo, ObjectMissing, ObjectStore, ObjectStoreError, Seekable
 from keelfs.protos import admin_pb2, changelog_pb2
 
 _M = TypeVar("_M", bound=Message)
@@ -49,11 +53,15 @@ _KEY_AT: Final = len(_MAGIC) + 8
 _BODY_AT: Final = _KEY_AT + cipher.WRAPPED_BYTES
 _READ_AHEAD: Final = 16
 _DELETE_BATCH: Final = 1000
+_PART_RETRIES_S: Final = (1, 5, 15, 30)
 
 _CLUSTER: Final = re.compile(rf"{FOLDER}/clusters/([0-9a-f]{{16}})")
 _TIMELINE: Final = r"\d{6}-[0-9a-f]{8}"
+_ANY: Final = re.compile(rf"{FOLDER}/([0-9a-f]{{16}})/.+")
+_BEGUN: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})", re.ASCII)
 _BASE: Final = re.compile(rf"(\d{{1,2}})/({_TIMELINE})/(\d{{20}})_([0-9a-f]{{8}})", re.ASCII)
 _SEGMENT: Final = re.compile(rf"\d{{1,2}}/({_TIMELINE})/(\d{{20}})_(\d{{20}})", re.ASCII)
+_ENTRY: Final = re.compile(".+")
 _LATEST: Final = re.compile(r"([0-9a-f]{1,64})/latest_(\d{1,2})_([0-9a-f]{8})", re.ASCII)
 _EARLIER: Final = re.compile(
     rf"([0-9a-f]{{1,64}})/(\d{{8}}T\d{{6}}Z)_(\d{{1,12}})_(\d{{1,2}})_({_TIMELINE})_(\d{{1,20}})_(\d{{1,20}})", re.ASCII
@@ -146,10 +154,14 @@ def chain(after: int, segments: Iterable[Segment]) -> list[Segment]:
     return found
 
 
-def archives_in(store: ObjectStore) -> dict[str, str]:
-    """The IDs of the archives in a store, each with the ID of its recovery key. Raises ObjectStoreError."""
-    found = filter(None, [_CLUSTER.fullmatch(info.key) for info in store.list(f"{FOLDER}/clusters/")])
-    return {one[1]: bytes(store.get(one[0], 0, _KEY_AT))[len(_MAGIC) :].hex() for one in found}
+def archives_in(store: ObjectStore, wanted: str = "") -> dict[str, str]:
+    """The IDs of the archives in a store, each with the ID of its recovery key. If the record of the `wanted` one is lost, or
+    that of all, any other object of an archive tells the same. Raises ObjectStoreError."""
+    found = {one[1]: one[0] for info in store.list(f"{FOLDER}/clusters/") if (one := _CLUSTER.fullmatch(info.key))}
+    if (wanted or not found) and wanted not in found and re.fullmatch("[0-9a-f]*", wanted):
+        listed = islice(store.list(f"{FOLDER}/{wanted}"), _DELETE_BATCH)
+        found |= {one[1]: one[0] for info in listed if (one := _ANY.fullmatch(info.key))}
+    return {name: bytes(store.get(key, 0, _KEY_AT))[len(_MAGIC) :].hex() for name, key in found.items()}
 
 
 class Archive:
@@ -160,6 +172,7 @@ class Archive:
         self.store: Final = store
         self.id: Final = name
         self._secret = secret
+        self._naming_key = hmac.digest(secret, b"KeelFS names of backups", "sha256")
         self._root = f"{FOLDER}/{name}/"
         self._record = f"{FOLDER}/clusters/{name}"
 
@@ -176,14 +189,19 @@ class Archive:
             return False
         return True
 
-    def end(self, why: str) -> None:
-        """Record that the cluster no longer writes here."""
-        self._put(f"{self._root}ended", changelog_pb2.ArchiveNote(text=why))
+    def end(self, cluster_id: str, why: str) -> bool:
+        """Record that the cluster whose first Raft group has this ID no longer writes here. Returns False, and records
+        nothing, if another cluster has replaced it."""
+        own = [one for one in self.timelines(1)[-1:] if is_timeline_of(one, cluster_id)]
+        for timeline in own:
+            self._put(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote(text=why))
+        return bool(own)
 
     def ending(self) -> str:
-        """Why the cluster no longer writes here; empty if it has not said so."""
-        with suppress(ArchiveDamaged):
-            return self._get(f"{self._root}ended", changelog_pb2.ArchiveNote).text
+        """Why the archive's newest cluster no longer writes here; empty if it has not said so."""
+        for timeline in self.timelines(1)[-1:]:
+            with suppress(ArchiveDamaged):
+                return self._get(f"{self._root}ended/{timeline}", changelog_pb2.ArchiveNote).text
         return ""
 
     def destroy(self) -> None:
@@ -192,23 +210,38 @@ class Archive:
             self._delete([info.key for info in self.store.list(self._root + folder)])
         self._delete([self._record])
 
+    # --- timelines ---
+
+    def timelines(self, group: int) -> list[str]:
+        """The timelines of a Raft group, the oldest first. The newest may have no base yet."""
+        return sorted(one[1] for one, _ in self._matching("timelines/", f"{group}/", _BEGUN))
+
+    def describe_timeline(self, group: int, timeline: str) -> changelog_pb2.ArchivedTimeline:
+        return self._get(self._signed(f"timelines/{group}/{timeline}"), changelog_pb2.ArchivedTimeline)
+
+    def add_timeline(self, group: int, cluster_id: str, about: changelog_pb2.ArchivedTimeline) -> str:
+        """Begin a timeline of the Raft cluster with this ID. That replaces the clusters of all earlier ones."""
+        timeline = timeline_after(self.timelines(group), cluster_id)
+        self._put(self._signed(f"timelines/{group}/{timeline}"), about)
+        return timeline
+
     # --- bases ---
 
     def bases(self, group: int = 0) -> list[Base]:
-        """The bases of one Raft group or of all, the oldest first. Only `describe_base` tells whether one is authentic."""
+        """The bases of one Raft group or of all, the oldest first."""
         found = self._matching("bases/", f"{group}/" if group else "", _BASE)
         return sorted(Base(int(one[1]), one[2], int(one[3]), one[4]) for one, _ in found)
 
     def describe_base(self, base: Base) -> changelog_pb2.ArchivedBase:
-        return self._get(f"{self._root}bases/{base.path}", changelog_pb2.ArchivedBase)
+        return self._get(self._signed(f"bases/{base.path}"), changelog_pb2.ArchivedBase)
 
     def add_base(self, group: int, timeline: str, at: int, about: changelog_pb2.ArchivedBase, chunks: Iterable[bytes]) -> Base:
         """Upload a state image. Sets the size and the number of parts in `about`. Also raises what `chunks` raises."""
         base = Base(group, timeline, at, secrets.token_hex(4))
         for part in _parts(chunks):
-            about.stored_bytes += self._put(f"{self._root}parts/{base.path}/{about.parts}", part)
+            about.stored_bytes += self._put_patiently(f"{self._root}parts/{base.path}/{about.parts}", part)
             about.parts += 1
-        self._put(f"{self._root}bases/{base.path}", about)
+        self._put(self._signed(f"bases/{base.path}"), about)
         return base
 
     def chunks(self, base: Base, about: changelog_pb2.ArchivedBase) -> Iterator[bytes]:
@@ -221,7 +254,7 @@ class Archive:
         """Delete the other bases of a group, and the parts of abandoned uploads, as far as they are older than `kept`'s newest.
         Also delete the segments before the first kept base of their timeline."""
         newest = max(kept)
-        self._delete([f"{self._root}bases/{one.path}" for one in self.bases(group) if one < newest and one not in kept])
+        self._delete([self._signed(f"bases/{one.path}") for one in self.bases(group) if one < newest and one not in kept])
         paths = {one.path for one in kept}
         parts = [
             (info.key.removeprefix(f"{self._root}parts/"), info) for info in self.store.list(f"{self._root}parts/{group}/")
@@ -241,7 +274,8 @@ class Archive:
 
     def add_segment(self, base: Base, after: int, records: changelog_pb2.ArchivedSegment) -> int:
         """Upload the records behind the index `after`, on the timeline of `base`. Returns the size of the object."""
-        return self._put(f"{self._root}log/{base.group}/{base.timeline}/{records.batches[-1].last:020}_{after:020}", records)
+        name = f"log/{base.group}/{base.timeline}/{records.batches[-1].last:020}_{after:020}"
+        return self._put(self._signed(name), records)
 
     def read_segments(self, segments: Iterable[Segment]) -> Iterator[changelog_pb2.ArchivedSegment]:
         return self._get_all((one.stored.key for one in segments), changelog_pb2.ArchivedSegment)
@@ -251,22 +285,21 @@ class Archive:
     def volumes(self, uuid: str = "") -> tuple[list[Latest], list[Earlier]]:
         """What the archive lists of one volume, or of all."""
         latest, earlier = [], []
-        for info in self.store.list(f"{self._root}volumes/{uuid and f'{uuid}/'}"):
-            path = info.key.removeprefix(f"{self._root}volumes/")
-            if one := _LATEST.fullmatch(path):
+        for listed, _ in self._matching("volumes/", uuid and f"{uuid}/", _ENTRY):
+            if one := _LATEST.fullmatch(listed[0]):
                 latest.append(Latest(one[1], int(one[2]), one[3]))
-            elif one := _EARLIER.fullmatch(path):
+            elif one := _EARLIER.fullmatch(listed[0]):
                 earlier.append(Earlier(one[1], one[2], int(one[3]), int(one[4]), one[5], int(one[6]), int(one[7])))
         return latest, sorted(earlier, key=lambda one: one.number)
 
     def describe(self, entries: Iterable[Latest | Earlier]) -> Iterator[admin_pb2.Backup]:
-        return self._get_all((f"{self._root}volumes/{one.path}" for one in entries), admin_pb2.Backup)
+        return self._get_all((self._signed(f"volumes/{one.path}") for one in entries), admin_pb2.Backup)
 
     def add(self, entry: Latest | Earlier, about: admin_pb2.Backup) -> None:
-        self._put(f"{self._root}volumes/{entry.path}", about)
+        self._put(self._signed(f"volumes/{entry.path}"), about)
 
     def remove(self, entries: Iterable[Latest | Earlier]) -> None:
-        self._delete([f"{self._root}volumes/{one.path}" for one in entries])
+        self._delete([self._signed(f"volumes/{one.path}") for one in entries])
 
     # --- objects ---
 
@@ -278,7 +311,26 @@ class Archive:
             listed = self.store.list_after(top + start, top + after)
         else:
             listed = dropwhile(lambda info: info.key <= top + after, self.store.list(top + start))
-        return ((found, info) for info in listed if (found := pattern.fullmatch(info.key, len(top))))
+        for info in listed:
+            name = info.key.removeprefix(self._root).rpartition(".")[0]
+            if (found := pattern.fullmatch(name, len(folder))) and info.key == self._signed(name):
+                yield found, info
+
+    def _signed(self, name: str) -> str:
+        """The key of an object that listings show."""
+        key = self._root + name
+        return f"{key}.{hmac.digest(self._naming_key, key.encode(), 'sha256')[:8].hex()}"
+
+    def _put_patiently(self, name: str, message: Message) -> int:
+        """A base has thousands of parts, and must not start over after one failure."""
+        for wait_s in _PART_RETRIES_S:
+            try:
+                return self._put(name, message)
+            except ObjectStoreError as error:
+                if not error.transient:
+                    raise
+            time.sleep(wait_s)
+        return self._put(name, message)
 
     def _delete(self, names: Iterable[str]) -> None:
         rest = iter(names)

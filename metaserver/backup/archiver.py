@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
@@ -36,7 +37,6 @@ from keelfs.metaserver.backup.archive import (
     Earlier,
     chain,
     is_timeline_of,
-    timeline_after,
 )
 from keelfs.metaserver.changelog.block import Damaged, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
@@ -46,6 +46,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
+from keelfs.raft.errors import ReplicationError
 
 _T = TypeVar("_T")
 _Ts = TypeVarTuple("_Ts")
@@ -54,44 +55,58 @@ _log = get_logger(__name__)
 
 #: The shortest time between two uploads of the log, and between two attempts.
 INTERVAL_S: Final = 3.0
-#: While it writes, the leader checks this often that the archive is still there, and still its own.
+#: The leader checks this often that the archive is still there, and still its own.
 CHECK_S: Final = 60.0
 #: What a store, the network, or this node's disk can cause.
 FAILURES: Final = (ClientError, OSError, MetaserverError, StoreError, CorruptState)
 
-_REPLACED_MAX: Final = 1000
 _SET_UP: Final = "`keelfs backup setup --store STORE`"
 
 
-class _End(NamedTuple):
-    """Where a timeline ends in the store."""
+class _Outdated(MetaserverError):
+    """The settings name another archive by now."""
 
+
+class _End(NamedTuple):
+    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_intact`: False if something
+    behind this point cannot be read."""
+
+    base: Base
+    about: changelog_pb2.ArchivedBase
     point: Point
     next_slice: int
     time_s: float
+    log_bytes: int
+    is_intact: bool
 
 
 @dataclass(slots=True)
 class Timeline:
-    """The timeline that this leader writes. `base`: its newest, which `about` describes. `log_bytes`: the size of the log
-    behind that."""
+    """The timeline that this leader writes. `base`: its newest, which has `base_bytes` in the store. `log_bytes`: the size of
+    the log behind that. `end`: the last record in the store."""
 
     archive: Archive
     base: Base
-    about: changelog_pb2.ArchivedBase
+    base_bytes: int
     log_bytes: int
     end: Point
+
+    def require_own(self) -> None:
+        """Raise an error if the timeline is gone, or is no longer the newest. Blocks."""
+        archive, base = self.archive, self.base
+        if archive.timelines(base.group)[-1:] != [base.timeline] or base not in archive.bases(base.group):
+            raise ArchiveDamaged(f"somebody else has changed the backups in {archive.store.url}")
 
 
 class Archiver:
     """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. `owns_data`: false at a mirror, and at a cluster that a mirror has replaced."""
+    has failed. Indexes are those of the log. `owns_data`: false at a mirror, and at a cluster that a mirror has replaced."""
 
     def __init__(self, resources: ServerResources, owns_data: Callable[[], bool]) -> None:
         self._resources = resources
         self._txn = resources.store
         self._clock = resources.clock
-        self._owns_data = owns_data
+        self.owns_data: Final = owns_data
         self._news = asyncio.Event()  # of anything that `until` may wait for; never stays set
         self._settings = BackupSettings()  # those of `timeline`
         self._changed = resources.last_record()  # the newest record that a restore needs
@@ -99,9 +114,11 @@ class Archiver:
         self._behind_since_s = self._clock()
         self._hurried = -1
         self._failures = 0
-        self._wants_base = False
+        self._written = ("", "")  # the archive and the timeline that this leadership has last begun or continued
+        self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
         self.timeline: Timeline | None = None
+        self.unlisted: Final[set[Earlier]] = set()  # backups that are about to be listed, and need their bases
 
     # --- for the rest of the leader ---
 
@@ -113,7 +130,7 @@ class Archiver:
     def is_on(self) -> bool:
         """Whether this leader has to archive. Damaged settings count as on, so that no data is deleted."""
         try:
-            return bool((backups.settings(self._txn) or BackupSettings()).store) and self._owns_data()
+            return bool((backups.settings(self._txn) or BackupSettings()).store) and self.owns_data()
         except CorruptState:
             return True
 
@@ -150,10 +167,9 @@ class Archiver:
             self._behind_since_s = self._clock()
         self._tell()
 
-    def on_rehearsal(self, item: Item, _: Result) -> None:
-        """A new base makes the latest state independent of whatever is damaged in the store."""
-        assert isinstance(item.op, ops.NoteRehearsal)
-        self._wants_base |= bool(item.op.error)
+    def want_base(self) -> None:
+        """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
+        self._wants_base = True
         self._tell()
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
@@ -176,7 +192,9 @@ class Archiver:
             await self._until(lambda: self.is_on)
             try:
                 await self._follow(backups.settings(self._txn) or BackupSettings())
-            except FAILURES as error:
+            except _Outdated:
+                continue
+            except (*FAILURES, ReplicationError) as error:
                 if str(error) != self._log_error:
                     _log.error("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
@@ -192,12 +210,14 @@ class Archiver:
         checked_s = self._clock()
         while self.is_on and backups.settings(self._txn) == settings:
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
-            if began_s - checked_s > CHECK_S:
-                await in_thread(_require_own, timeline)
+            if began_s - checked_s >= CHECK_S:
+                await in_thread(timeline.require_own)
                 checked_s = began_s
-            await self._upload(timeline, changelog)
-            await self._until(lambda: self.timeline is None or self._hurried > self._has, began_s + INTERVAL_S - self._clock())
-            await self._until(lambda: self.timeline is None or self._changed > self._has)
+            if self._changed > self._has or self._log_error:
+                await self._upload(timeline, changelog)
+                pause_s = began_s + INTERVAL_S - self._clock()
+                await self._until(lambda: self.timeline is None or self._hurried > self._has, pause_s)
+            await self._until(lambda: self.timeline is None or self._changed > self._has, CHECK_S)
             if self.timeline is not timeline:
                 return
 
@@ -211,6 +231,7 @@ class Archiver:
                 end, size = piece.last, size + len(piece.records)
             if not segment.batches:
                 break
+            self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
             stored = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored, retention.SEGMENT_BYTES_MIN)
@@ -221,35 +242,69 @@ class Archiver:
             self._log_error = ""
             self._tell()
 
+    def _require_current(self, archive: Archive) -> None:
+        """The state and its log may have a new recovery key by now, which must not get into a former archive."""
+        if backups.archive_id(self._txn) != archive.id:
+            raise _Outdated
+
     async def _open(self, settings: BackupSettings, changelog: Changelog) -> Timeline:
         """Find the timeline to continue, or begin one."""
-        group, own = self._resources.config.group, self._resources.cluster_id()
         archive = self.timeline.archive if self.timeline is not None else await in_thread(_opened, settings)
-        bases, newest, end = await in_thread(_survey, archive, group)
-        if newest is not None and end is not None:
-            is_own = is_timeline_of(newest.base.timeline, own)
-            was_replaced = not is_own and any(is_timeline_of(one, own) for one in newest.about.replaced)
-            if was_replaced and succession.epoch(self._txn) <= newest.about.epoch:  # a source can take its data back
-                self._leave()
-                raise MetaserverError(
-                    "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it "
-                    f"must go on instead, run `keelfs backup setup --off`, and then {_SET_UP}"
-                )
-            try:
-                is_behind = await _lacks(changelog, end.point)
-                if is_own and not is_behind:
-                    return newest
-            except (Trimmed, Damaged):
-                is_behind = not is_own  # a cluster's own history is only too old for its changelog
-            if is_behind:
-                _log.warning(
-                    "the backups have changes that this cluster lacks; they stay as earlier backups", index=end.point.index
-                )
-                await in_thread(_list_end, archive, newest.base, end)
+        try:
+            newest = await self._newest_timeline(archive)
+        except ArchiveDamaged:
+            self._leave()
+            raise
+        end = await in_thread(_find_end, archive, self._resources.config.group)
+        await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
+        if end is not None:
+            is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
+            match await _compare(changelog, end.point):
+                case _History.HAS_IT if is_own and end.base.timeline == newest and end.is_intact:
+                    self._written = archive.id, newest
+                    return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
+                case _History.HAS_IT:
+                    pass
+                case _History.TOO_OLD if is_own:
+                    pass
+                case _:
+                    _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
+                    await in_thread(_list_end, archive, end)
         self._leave()
-        before = sorted({*(newest.about.replaced if newest is not None else ()), *[one.timeline for one in bases]})
-        base, about = await self._add_base(archive, timeline_after(before, own), before[-_REPLACED_MAX:])
-        return Timeline(archive, base, about, 0, Point(base.at, about.digest))
+        return await self._begin_timeline(archive, changelog)
+
+    async def _newest_timeline(self, archive: Archive) -> str:
+        """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
+        group, own = self._resources.config.group, self._resources.cluster_id()
+        if not await in_thread(archive.exists):
+            why = f"{archive.store.url} no longer has this cluster's backups; bring them back, or begin anew with {_SET_UP}"
+            raise ArchiveDamaged(why)
+        *older, newest = await in_thread(archive.timelines, group) or [""]
+        if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID
+            is_replaced = self._written[0] == archive.id and self._written[1] in older
+        elif is_replaced := any(is_timeline_of(one, own) for one in older):  # unless a source has taken its data back
+            is_replaced = succession.epoch(self._txn) <= (await in_thread(archive.describe_timeline, group, newest)).epoch
+        if is_replaced:
+            raise ArchiveDamaged(
+                "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it must go "
+                f"on too, give it backups of its own with `keelfs backup setup --off`, and then {_SET_UP}"
+            )
+        return newest
+
+    async def _begin_timeline(self, archive: Archive, changelog: Changelog) -> Timeline:
+        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
+        resources, group = self._resources, self._resources.config.group
+        about = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
+        self._written = ("", "")  # an upload that fails may still have arrived
+        name = await in_thread(archive.add_timeline, group, resources.cluster_id(), about)
+        self._written = archive.id, name
+        with self._writing_base(archive, name) as (start, writing):
+            timeline = Timeline(archive, Base(group, name, start.index, ""), 0, 0, start)
+            while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
+                await self._upload(timeline, changelog)
+            timeline.base, timeline.base_bytes = writing.result()
+        self._wants_pruning = True
+        return timeline
 
     def _leave(self) -> None:
         self.timeline, self._has, self._has_ns = None, -1, -1
@@ -259,45 +314,55 @@ class Archiver:
     async def renew_bases(self) -> None:
         """Upload a new base whenever one is due, and delete what no backup needs then, until cancelled."""
         while True:
-            await self._until(self._is_base_due)
+            await self._until(lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due()))
             timeline = self.timeline
             assert timeline is not None
             try:
-                covered = timeline.log_bytes
-                base, about = await self._add_base(timeline.archive, timeline.base.timeline, timeline.about.replaced)
-                timeline.base, timeline.about, timeline.log_bytes = base, about, timeline.log_bytes - covered
-                self._wants_base, self._base_error = False, ""
-                await in_thread(_prune, timeline)
+                if self._is_base_due():
+                    covered = timeline.log_bytes
+                    with self._writing_base(timeline.archive, timeline.base.timeline) as (_, writing):
+                        timeline.base, timeline.base_bytes = await writing
+                    timeline.log_bytes -= covered
+                    self._wants_base, self._wants_pruning = False, True
+                await in_thread(_prune, timeline, list(self.unlisted))
+                self._wants_pruning, self._base_error = False, ""
             except FAILURES as error:
-                self._base_error = f"a new base cannot be written: {error}"
-                _log.error("a new base of the backups cannot be written; retrying", why=str(error))
-                await asyncio.sleep(CHECK_S)
+                self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
+                _log.warning("the bases of the backups cannot be renewed; retrying", why=str(error))
+                await self._until(lambda: not self._base_error, CHECK_S)
+                await asyncio.sleep(INTERVAL_S)
 
     def _is_base_due(self) -> bool:
         now = self.timeline
-        if now is None or not self.is_on:
-            return False
-        return self._wants_base or retention.is_base_due(now.about.stored_bytes, now.log_bytes)
+        return now is not None and (self._wants_base or retention.is_base_due(now.base_bytes, now.log_bytes))
 
-    async def _add_base(
-        self, archive: Archive, timeline: str, replaced: Sequence[str]
-    ) -> tuple[Base, changelog_pb2.ArchivedBase]:
+    @contextlib.contextmanager
+    def _writing_base(self, archive: Archive, timeline: str) -> Iterator[tuple[Point, asyncio.Future[tuple[Base, int]]]]:
+        """Upload the present state. Gives its last record, and a future of the base and its size. Leaving ends the upload."""
         resources = self._resources
+        self._require_current(archive)
+        at = Point(resources.last_record(), self._txn.digest)  # later entries are the log's own, and change nothing
         about = changelog_pb2.ArchivedBase(
-            digest=self._txn.digest,
+            digest=at.digest,
             created_ns=resources.time.wall_ns(),
             next_slice=numbers.counter(self._txn, keys.NEXT_SLICE),
             state_bytes=self._txn.stat().used_bytes,
             cluster_id=resources.cluster_id(),
             admins=resources.admins(),
-            epoch=succession.epoch(self._txn),
-            replaced=replaced,
         )
-        at = resources.last_record()  # later entries are the log's own, and change nothing
+
+        def write() -> tuple[Base, int]:
+            base = archive.add_base(resources.config.group, timeline, at.index, about, view.copy())
+            _log.info("a base of the backups was written", index=at.index, bytes=about.stored_bytes)
+            return base, about.stored_bytes
+
         with contextlib.closing(self._txn.view()) as view:
-            base = await in_thread(archive.add_base, resources.config.group, timeline, at, about, view.copy())
-        _log.info("a base of the backups was written", index=at, bytes=about.stored_bytes)
-        return base, about
+            writing = in_daemon_thread(partial(_guarded, write))
+            try:
+                yield at, writing
+            finally:
+                if not writing.cancel() and not writing.cancelled():
+                    writing.exception()  # another error may have ended the context
 
     # --- waiting ---
 
@@ -317,23 +382,37 @@ def _is_idle(op: ops.Op) -> bool:
     return kind is ops.NoteMirror or kind is ops.NoteRehearsal or (kind is ops.Reap and op == ops.Reap((), 1))
 
 
-async def _lacks(changelog: Changelog, point: Point) -> bool:
-    """Whether the point is outside this node's history. Raises Trimmed or Damaged if the changelog cannot tell."""
+class _History(enum.Enum):
+    """How this node's changelog relates to a point in the archive."""
+
+    HAS_IT = enum.auto()
+    LACKS_IT = enum.auto()
+    TOO_OLD = enum.auto()  # the changelog does not reach back so far
+
+
+async def _compare(changelog: Changelog, point: Point) -> _History:
     last = changelog.last
     try:
-        return await changelog.read(*point) is None and point.digest != last.digest
+        is_continued = await changelog.read(*point) is not None
     except OtherHistory:
-        return True
+        return _History.LACKS_IT
+    except (Trimmed, Damaged):
+        return _History.TOO_OLD
+    return _History.HAS_IT if is_continued or point.digest == last.digest else _History.LACKS_IT
 
 
 # --- in threads ---
 
 
 async def in_thread(call: Callable[[*_Ts], _T], *arguments: *_Ts) -> _T:
-    """Make a call that uses the store. One that hangs does not keep the server from stopping, and no exception of a store's
-    library or of a provider of keys ends it. Raises one of FAILURES."""
+    """Make a call that uses the store. One that hangs does not keep the server from stopping. Raises one of FAILURES."""
+    return await in_daemon_thread(partial(_guarded, partial(call, *arguments)))
+
+
+def _guarded(call: Callable[[], _T]) -> _T:
+    """No exception of a store's library, or of a provider of keys, may end the server."""
     try:
-        return await in_daemon_thread(partial(call, *arguments))
+        return call()
     except FAILURES:
         raise
     except Exception as error:
@@ -344,53 +423,48 @@ def _opened(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
 
 
-def _survey(archive: Archive, group: int) -> tuple[list[Base], Timeline | None, _End | None]:
-    """All bases of a group, and its newest timeline with the end of that. A base that is not authentic does not count."""
-    if not archive.exists():
-        why = f"{archive.store.url} no longer has this cluster's backups; bring them back, or begin anew with {_SET_UP}"
-        raise ArchiveDamaged(why)
+def _find_end(archive: Archive, group: int) -> _End | None:
+    """None if the group has no base that can be read."""
     bases = archive.bases(group)
     for base in reversed(bases):
-        try:
-            about = archive.describe_base(base)
-            segments = chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])
-            end = _End(Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9)
-            for last in archive.read_segments(segments[-1:]):
-                end = _End(Point(segments[-1].last, last.digest), last.next_slice, segments[-1].stored.modified_s)
-        except ArchiveDamaged as damage:
-            _log.error("an object of the backups is damaged", why=str(damage))
-            continue
-        if base.timeline == bases[-1].timeline:
-            size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
-            return bases, Timeline(archive, base, about, size, end.point), end
-    return bases, None, None
+        with contextlib.suppress(ArchiveDamaged):
+            return _end_after(archive, base, is_intact=base == bases[-1])
+    return None
 
 
-def _require_own(timeline: Timeline) -> None:
-    """Raise an error if the timeline is gone or no longer the newest. The next attempt finds out which."""
-    newest = timeline.archive.bases(timeline.base.group)[-1:]
-    if not newest or newest[0].timeline != timeline.base.timeline or not timeline.archive.exists():
-        raise ArchiveDamaged(f"somebody else has changed the backups in {timeline.archive.store.url}")
+def _end_after(archive: Archive, base: Base, *, is_intact: bool) -> _End:
+    about = archive.describe_base(base)
+    listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
+    segments = chain(base.at, listed)
+    size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
+    for one in reversed(segments):
+        with contextlib.suppress(ArchiveDamaged):
+            [last] = archive.read_segments([one])
+            is_intact &= one.last == max([other.last for other in listed])
+            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_intact)
+    return _End(
+        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_intact and not listed
+    )
 
 
-def _list_end(archive: Archive, base: Base, end: _End) -> None:
+def _list_end(archive: Archive, end: _End) -> None:
     """List the end of a timeline as an earlier backup of each of its volumes, so that it stays restorable. Repeatable."""
+    group, timeline, at = end.base.group, end.base.timeline, end.point.index
     latest, earlier = archive.volumes()
-    own = [one for one in latest if one.group == base.group]
-    done = {one.uuid for one in earlier if (one.group, one.timeline, one.at) == (base.group, base.timeline, end.point.index)}
+    own = [one for one in latest if one.group == group]
+    done = {one.uuid for one in earlier if (one.group, one.timeline, one.at) == (group, timeline, at)}
     last_numbers, time = {one.uuid: one.number for one in earlier}, retention.time_in_name(end.time_s)
-    for one in own:
+    for one in [one for one in own if one.uuid not in done]:
         with contextlib.suppress(ArchiveDamaged):
             [about] = archive.describe([one])
-            entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, *base[:2], end.point.index, end.next_slice)
+            entry = Earlier(one.uuid, time, last_numbers.get(one.uuid, 0) + 1, group, timeline, at, end.next_slice)
             about.MergeFrom(admin_pb2.Backup(name=entry.name, created_s=int(end.time_s), ends_timeline=True))
-            if one.uuid not in done:
-                archive.add(entry, about)
+            archive.add(entry, about)
     archive.remove(own)  # the new timeline lists those that it has
 
 
-def _prune(timeline: Timeline) -> None:
+def _prune(timeline: Timeline, unlisted: list[Earlier]) -> None:
     archive, current = timeline.archive, timeline.base
-    _require_own(timeline)
+    timeline.require_own()
     _, earlier = archive.volumes()
-    archive.remove_bases(current.group, retention.needed_bases(archive.bases(current.group), current, earlier))
+    archive.remove_bases(current.group, retention.needed_bases(archive.bases(current.group), current, [*earlier, *unlisted]))

@@ -17,10 +17,12 @@ from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 
-#: The first rehearsal comes early, and so does the next one after a failure.
+#: The first rehearsal comes early, and so does the next one after an attempt without a result.
 SOON_S: Final = 600.0
 #: The pause after a rehearsal is at least this many times as long as the rehearsal.
 PAUSE_FACTOR: Final = 20
+#: After a failure, the next rehearsal comes this many times sooner.
+_SOONER: Final = 8
 DIRECTORY: Final = "rehearsal"
 
 
@@ -39,7 +41,7 @@ class Rehearsals:
         while resources.config.rehearsal_command and interval_s:
             await asyncio.sleep(max(min(interval_s, SOON_S), PAUSE_FACTOR * took_s))
             last, began_s = backups.rehearsal(resources.store), resources.clock()
-            is_due = last.error or abs(resources.time.clock_ns() / 1e9 - last.at_s) >= interval_s
+            is_due = abs(resources.time.clock_ns() / 1e9 - last.at_s) >= interval_s / (_SOONER if last.error else 1)
             if is_due and self._archiver.is_on and self._archiver.timeline is not None:
                 self.trouble = await self._rehearse()
                 if self.trouble:

@@ -30,6 +30,11 @@ def time_in_name(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, UTC):%Y%m%dT%H%M%SZ}"
 
 
+def covered_s(count: int, interval_s: int) -> int:
+    """How far back a volume's earlier backups are meant to reach."""
+    return max(min(count // 3, DAILY_MAX) * _DAY_S, count * interval_s)
+
+
 def expired(backups: Sequence[Kept], count: int, interval_s: int) -> list[Kept]:
     """The backups of a volume that must go. They come oldest first.
 
@@ -41,8 +46,8 @@ def expired(backups: Sequence[Kept], count: int, interval_s: int) -> list[Kept]:
     firsts = {one.time[:8]: one for one in reversed(backups)}
     daily = sorted(firsts.values())[-days:] if days else []
     surplus = [one for one in backups if one not in daily][: max(len(backups) - count, 0)]
-    covered_s = max(days * _DAY_S, count * interval_s)
-    old = [at for at, one in enumerate(backups) if interval_s and one.age_s is not None and one.age_s > covered_s]
+    old = [at for at, one in enumerate(backups) if interval_s and (one.age_s or 0) > covered_s(count, interval_s)]
+    # The newest of the old ones stays: the volume was in that state until the next backup.
     return sorted({*surplus, *backups[: max(old, default=0)]}, key=lambda one: one.number)
 
 
@@ -61,5 +66,4 @@ def needed_bases(bases: Sequence[Base], current: Base, backups: Iterable[Earlier
     """The bases of one Raft group that must stay: those of the backups, the current one, and the one before it on its timeline.
     A restore uses that if the current one is damaged, and may be reading it now."""
     before = [one for one in bases if one.timeline == current.timeline and one < current][-1:]
-    distinct = {one._replace(uuid="", time="", number=0, next_slice=0) for one in backups}
-    return sorted({current, *before, *filter(None, [base_for(bases, one) for one in distinct])})
+    return sorted({current, *before, *filter(None, [base_for(bases, one) for one in backups])})

@@ -6,6 +6,7 @@ Rules
  - A backup is listed only after the archive has its snapshot, and loses its snapshot only after it is no longer listed.
  - The store says what must be kept. After the state has gone back in time, the store lists backups of which the state has no
    snapshot. Until they expire, the volume deletes none of the slices that existed then (`kept_below`).
+ - A snapshot that no listed backup has is deleted, at once unless a former archive may still list it.
  - A volume that has not changed gets no new backup, and a damaged one keeps all that it has.
 """
 
@@ -15,7 +16,7 @@ import asyncio
 import contextlib
 import errno
 import json
-import re
+import math
 from collections.abc import AsyncIterator, Iterator
 from functools import lru_cache
 from itertools import takewhile
@@ -24,10 +25,10 @@ from typing import Final, NamedTuple
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, numbers, quarantine, reads
-from keelfs.core.cluster import catalog, moves, succession
+from keelfs.core.cluster import backups, catalog, moves
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import ORIGIN_SHIFT, Volume
+from keelfs.core.model import Volume
 from keelfs.core.snapshots import catalog as snapshots
 from keelfs.core.snapshots.catalog import Scope, Snapshot
 from keelfs.core.space import budgets, quotas
@@ -52,7 +53,6 @@ ROUND_S: Final = 60.0
 WAIT_S: Final = 10.0
 #: Greater than all slice numbers.
 EVERYTHING: Final = (1 << 64) - 1
-_SNAPSHOT: Final = re.compile(rb"backup-(\d{8}T\d{6}Z)_(\d{1,12})")
 
 
 class Plan(NamedTuple):
@@ -84,9 +84,12 @@ def plan_of(volume: Volume) -> Plan:
         raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
 
 
-def is_kept(slice_id: int, kept_below: int) -> bool:
-    """Whether `kept_below` covers a slice. One that came with a dump is older than any backup of its volume."""
-    return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
+class _Made(NamedTuple):
+    """A backup that has its snapshot, and is not listed yet. `archive`: the ID of the archive that is to list it."""
+
+    archive: str
+    entry: Earlier
+    about: admin_pb2.Backup
 
 
 class VolumeBackups:
@@ -102,6 +105,8 @@ class VolumeBackups:
         self._volumes_changed = asyncio.Event()
         self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline of `_listed`
         self._listed: dict[str, _Listed] = {}  # this group's volumes, by uuid
+        self._made: dict[int, list[_Made]] = {}  # by volume
+        self._snapshot_index = 0  # of the entry that has created the last backup's snapshot
         self._being_destroyed: set[int] = set()
         self.errors: dict[int, str] = {}
 
@@ -110,11 +115,16 @@ class VolumeBackups:
         changes = (ops.CreateVolume, ops.FinishLoad, ops.SetVolume, ops.ReceiveVolume, ops.LeaveVolume)
         return dict.fromkeys(changes, self._on_volumes) | {
             ops.SetBackups: self._on_settings,
-            ops.NoteRehearsal: self._archiver.on_rehearsal,
+            ops.CreateSnapshot: self._on_snapshot,
         }
 
     def _on_volumes(self, _item: Item, _: Result) -> None:
         self._volumes_changed.set()
+
+    def _on_snapshot(self, item: Item, _: Result) -> None:
+        assert isinstance(item.op, ops.CreateSnapshot)
+        if item.op.scope == Scope.BACKUP:
+            self._snapshot_index = self._txn.index_applied
 
     def _on_settings(self, item: Item, result: Result) -> None:
         self._archiver.on_settings(item, result)
@@ -123,7 +133,7 @@ class VolumeBackups:
     # --- for the rest of the leader ---
 
     def kept_below(self, number: int) -> int:
-        """The volume must not delete the slices that `is_kept` gives for this result. EVERYTHING until the archive was read."""
+        """The volume must not delete the slices below this number (garbage.is_kept). EVERYTHING until the archive was read."""
         if not self._archiver.is_on:
             return 0
         try:
@@ -143,26 +153,29 @@ class VolumeBackups:
         return self.kept_below(volume.id)
 
     def newest(self, volume: Volume) -> Snapshot | None:
-        """The snapshot of the volume's last earlier backup. Raises CorruptState."""
-        number = snapshots.head(self._txn, volume.id, volume.root).newest[Scope.BACKUP]
-        return snapshots.by_number(self._txn, volume.id, number) if number else None
+        """The snapshot of the volume's last listed backup. Raises CorruptState."""
+        if (listed := self._listed.get(plan_of(volume).uuid)) is not None:
+            return next(filter(None, (_snapshot(self._txn, volume, one.name) for one in reversed(listed.earlier))), None)
+        return next(self._snapshots(volume), None)
 
     async def back_up(self, volume: Volume) -> admin_pb2.Backup:
         """Make an earlier backup now. Raises FsError, ReplicationError, CorruptState."""
         await self._archiver.flush()
         async with self._lists(of=volume) as timeline:
-            await self._list(timeline.archive, volume)
-            snapshot = await self._create_snapshot(volume)
+            await self._list(timeline, volume)
+            made = await self._make(timeline, volume)
         await self._archiver.flush()
-        async with self._lists(of=volume) as now:
-            made = await self._publish(now, volume, snapshot, timeline)
-            await self._expire(now.archive, volume)
+        async with self._lists(of=volume) as timeline:
+            await self._settle(timeline, volume)
+            if made.entry not in self._listed[made.entry.uuid].earlier:
+                raise FsError(errno.EBUSY, "the backups have begun anew meanwhile, or a newer one has replaced it; try again")
         self.errors.pop(volume.id, None)
-        return made
+        return made.about
 
     async def delete(self, uuid: str, name: str) -> None:
         """Delete an earlier backup of any volume, and its snapshot if this group has one. Raises FsError, ReplicationError."""
         async with self._lists(WAIT_S) as timeline:
+            await in_thread(timeline.require_own)
             _, listed = await in_thread(timeline.archive.volumes, uuid)
             await in_thread(timeline.archive.remove, [one for one in listed if one.name == name])
             for volume in [one for one in self._own_volumes() if plan_of(one).uuid == uuid]:
@@ -178,8 +191,10 @@ class VolumeBackups:
             if is_listed:
                 async with self._lists(WAIT_S) as timeline:
                     uuid = plan_of(volume).uuid
+                    await in_thread(timeline.require_own)
                     latest, earlier = await in_thread(timeline.archive.volumes, uuid)
                     self._listed.pop(uuid, None)
+                    self._forget_made(volume.id)
                     listed: list[_Entry] = [*latest, *earlier]
                     await in_thread(timeline.archive.remove, listed)
             yield
@@ -196,46 +211,56 @@ class VolumeBackups:
         while True:
             self._volumes_changed.clear()
             began_s, wait_s = self._resources.clock(), ROUND_S
-            if self._archiver.is_on:
-                volumes = [one async for one in paced(self._own_volumes())]
-                try:
-                    self.errors = await self._round(volumes)
-                    wait_s = min([ROUND_S, *filter(None, [plan_of(one).interval_s for one in volumes])])
-                except (FsError, ReplicationError) as error:
-                    self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
-                    wait_s = INTERVAL_S
+            volumes = [one async for one in paced(self._own_volumes())] if self._archiver.is_on or self._is_off() else []
+            try:
+                self.errors = await (self._round(volumes) if self._archiver.is_on else self._round_while_off(volumes))
+                wait_s = min([ROUND_S, *filter(None, [plan_of(one).interval_s for one in volumes])])
+            except (FsError, ReplicationError) as error:
+                self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
+                wait_s = INTERVAL_S
             await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))  # thousands of volumes may be created in a row
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._volumes_changed.wait()
 
+    def _is_off(self) -> bool:
+        """Whether an administrator has turned backups off in a cluster that owns its data."""
+        return backups.settings(self._txn) == backups.BackupSettings() and self._archiver.owns_data()
+
     async def _round(self, volumes: list[Volume]) -> dict[int, str]:
         """Returns the errors by volume. Raises FsError if the store fails. All snapshots are created first, so that one upload
-        of the log covers them. None is created while the store is away, because it would push out a listed backup."""
-        errors, made = dict[int, str](), dict[int, tuple[Snapshot, Timeline]]()
+        of the log covers them."""
+        errors: dict[int, str] = {}
         await self._archiver.flush()
         async with self._lists():
             for uuid in self._listed.keys() - {plan_of(one).uuid for one in volumes}:
                 del self._listed[uuid]  # another group may add backups before it comes back
+            for number in [one for one in self._made if not self._is_own(one)]:
+                self._forget_made(number)
         async for volume in paced(volumes):
             async with self._lists() as timeline, self._noting(errors, volume):
                 if await self._has_lists(timeline, volume):
-                    await self._list(timeline.archive, volume)
+                    await self._list(timeline, volume)
                     if self._is_due(volume):
-                        made[volume.id] = await self._create_snapshot(volume), timeline
-        if made:
+                        await self._make(timeline, volume)
+        if self._made:
             await self._archiver.flush()
         async for volume in paced(volumes):
             async with self._lists() as timeline, self._noting(errors, volume):
                 if await self._has_lists(timeline, volume):
-                    if volume.id in made:
-                        await self._publish(timeline, volume, *made[volume.id])
-                    await self._expire(timeline.archive, volume)
+                    await self._settle(timeline, volume)
+        return errors
+
+    async def _round_while_off(self, volumes: list[Volume]) -> dict[int, str]:
+        errors: dict[int, str] = {}
+        async for volume in paced(volumes):
+            async with self._noting(errors, volume):
+                await self._drop_snapshots(volume, set(), math.inf)
         return errors
 
     @contextlib.asynccontextmanager
     async def _noting(self, errors: dict[int, str], volume: Volume) -> AsyncIterator[None]:
-        """What fails for one volume must not stop the backups of the others."""
+        """Note a refusal or damage, which concern one volume. A failure of the store passes, and ends the round."""
         try:
             yield
         except (FsError, CorruptState) as error:
@@ -286,9 +311,13 @@ class VolumeBackups:
     async def _read(self, archive: Archive, uuid: str) -> None:
         self._listed[uuid] = _Listed(*await in_thread(archive.volumes, uuid))
 
-    async def _change(self, archive: Archive, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]) -> None:
+    async def _change(
+        self, timeline: Timeline, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]
+    ) -> None:
         """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
-        before = self._listed.pop(uuid)
+        archive, before = timeline.archive, self._listed.pop(uuid)
+        if removed:  # a cluster that was replaced a moment ago must not delete its successor's backups
+            await in_thread(timeline.require_own)
         for entry, about in added.items():
             await in_thread(archive.add, entry, about)
         await in_thread(archive.remove, removed)
@@ -297,13 +326,13 @@ class VolumeBackups:
             [one for one in after if isinstance(one, Latest)], [one for one in after if isinstance(one, Earlier)]
         )
 
-    async def _list(self, archive: Archive, volume: Volume) -> None:
+    async def _list(self, timeline: Timeline, volume: Volume) -> None:
         """List the volume as part of this group's latest state. The archive must have its creation."""
         about = self._about(volume)
         wanted, listed = Latest.of(about), self._listed[about.uuid].latest
         if listed != [wanted]:
             added: dict[_Entry, admin_pb2.Backup] = {} if wanted in listed else {wanted: about}
-            await self._change(archive, about.uuid, added, [one for one in listed if one != wanted])
+            await self._change(timeline, about.uuid, added, [one for one in listed if one != wanted])
 
     def _about(self, volume: Volume) -> admin_pb2.Backup:
         plan = plan_of(volume)
@@ -315,56 +344,75 @@ class VolumeBackups:
 
     def _is_due(self, volume: Volume) -> bool:
         plan, last = plan_of(volume), self.newest(volume)
-        if not plan.interval_s or quarantine.find(self._txn, volume.id) is not None:
+        if not plan.interval_s or volume.id in self._made or quarantine.find(self._txn, volume.id) is not None:
             return False
         if last is None:
             return abs(self._resources.time.wall_ns() - volume.created_ns) >= plan.interval_s * 10**9
         if self._writes.now_ns - last.steady_ns < plan.interval_s * 10**9:
             return False
         # The backups of another timeline expire only behind a newer one.
-        is_newest = any(last.name == _snapshot_name(one.name) for one in self._listed[plan.uuid].earlier[-1:])
-        return not is_newest or _has_changed(self._txn, last)
+        return last.name != _snapshot_name(self._listed[plan.uuid].earlier[-1].name) or _has_changed(self._txn, last)
 
-    def _kept(self, volume: Volume) -> list[Kept]:
-        """The backups that are listed or have a snapshot, the oldest first."""
-        found = {one.name: Kept(one.number, one.time, None) for one in self._listed[plan_of(volume).uuid].earlier}
-        for number in snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP):
-            one = snapshots.known(self._txn, volume.id, number)
-            if name := _SNAPSHOT.fullmatch(one.name):
-                kept = Kept(int(name[2]), name[1].decode(), (self._writes.now_ns - one.steady_ns) / 1e9)
-                found[f"{kept.time}_{kept.number}"] = kept
-        return sorted(found.values(), key=lambda one: one[:2])
+    def _snapshots(self, volume: Volume) -> Iterator[Snapshot]:
+        """The snapshots of the volume's backups, the newest first."""
+        found = list(snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP))
+        return (snapshots.known(self._txn, volume.id, number) for number in found)
 
-    async def _create_snapshot(self, volume: Volume) -> Snapshot:
-        """The snapshot has everything that mounts had answered under leases."""
+    async def _make(self, timeline: Timeline, volume: Volume) -> _Made:
+        """Create the snapshot of a new backup. It has everything that mounts had answered under leases."""
         await self._leases.settled(volume.id)
-        number = max([one.number for one in self._kept(volume)], default=0) + 1
-        name = f"{retention.time_in_name(self._resources.time.wall_ns() / 1e9)}_{number}"
-        result = await self._writes.call(ops.CreateSnapshot(volume.root, _snapshot_name(name), ops.ROOT, b"/", Scope.BACKUP))
-        require_success(result)
-        return snapshots.known(self._txn, volume.id, result.first)
+        about, now_s = self._about(volume), self._resources.time.wall_ns() // 10**9
+        others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._made.get(volume.id, ())]]
+        number, base = max([one.number for one in others], default=0) + 1, timeline.base
+        entry = Earlier(about.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
+        while _snapshot(self._txn, volume, entry.name):  # a former archive's, of the same second
+            entry = entry._replace(number=entry.number + 1)
+        create = ops.CreateSnapshot(volume.root, _snapshot_name(entry.name), ops.ROOT, b"/", Scope.BACKUP)
+        require_success(await self._writes.call(create))
+        entry = entry._replace(at=self._snapshot_index, next_slice=numbers.counter(self._txn, keys.NEXT_SLICE))
+        used = quotas.of_directory(self._txn, volume.root)
+        about.name, about.created_s, about.files, about.bytes = entry.name, now_s, used.files, used.bytes
+        self._made.setdefault(volume.id, []).append(made := _Made(timeline.archive.id, entry, about))
+        self._archiver.unlisted.add(entry)
+        return made
 
-    async def _publish(self, timeline: Timeline, volume: Volume, snapshot: Snapshot, made_on: Timeline) -> admin_pb2.Backup:
-        """List the backup that has this snapshot. The archive must have the snapshot's entry."""
-        about, name = self._about(volume), _SNAPSHOT.fullmatch(snapshot.name)
-        assert name is not None
-        if (timeline.archive.id, timeline.base.timeline) != (made_on.archive.id, made_on.base.timeline):
-            raise FsError(errno.EBUSY, "the backups have begun anew meanwhile; try again")
-        at, used = snapshot.version - succession.versions_ahead(self._txn), quotas.of_directory(self._txn, volume.root)
-        next_slice = numbers.counter(self._txn, keys.NEXT_SLICE)
-        entry = Earlier(about.uuid, name[1].decode(), int(name[2]), *timeline.base[:2], at, next_slice)
-        about.name, about.created_s, about.files, about.bytes = entry.name, snapshot.created_ns // 10**9, used.files, used.bytes
-        await self._change(timeline.archive, about.uuid, {entry: about}, [])
-        return about
+    def _forget_made(self, volume: int, chosen: list[_Made] | None = None) -> None:
+        """Forget these backups of a volume, or all that are not listed yet."""
+        before = self._made.pop(volume, [])
+        self._archiver.unlisted.difference_update([one.entry for one in before if chosen is None or one in chosen])
+        if rest := [one for one in before if chosen is not None and one not in chosen]:
+            self._made[volume] = rest
 
-    async def _expire(self, archive: Archive, volume: Volume) -> None:
+    async def _settle(self, timeline: Timeline, volume: Volume) -> None:
+        """Make the archive's list and the snapshots agree: list the new backups, remove the expired ones, and delete the
+        snapshots that no backup has."""
+        plan, here = plan_of(volume), (timeline.archive.id, timeline.base.timeline)
+        for made in [one for one in self._made.get(volume.id, ()) if self._archiver.has(one.entry.at)]:
+            if (made.archive, made.entry.timeline) == here and made.entry not in self._listed[plan.uuid].earlier:
+                await self._change(timeline, plan.uuid, {made.entry: made.about}, [])
+            self._forget_made(volume.id, [made])
         if quarantine.find(self._txn, volume.id) is not None:
             return
-        plan = plan_of(volume)
-        for old in retention.expired(self._kept(volume), plan.kept, plan.interval_s):
-            listed: list[_Entry] = [one for one in self._listed[plan.uuid].earlier if (one.number, one.time) == old[:2]]
-            await self._change(archive, plan.uuid, {}, listed)
-            await self._delete_snapshot(volume, f"{old.time}_{old.number}")
+        listed = {self._kept(volume, one): one for one in self._listed[plan.uuid].earlier}
+        for old in retention.expired(list(listed), plan.kept, plan.interval_s):
+            await self._change(timeline, plan.uuid, {}, [listed[old]])
+            await self._delete_snapshot(volume, listed.pop(old).name)
+        wanted = {one.name for one in (*listed.values(), *[made.entry for made in self._made.get(volume.id, ())])}
+        settings = backups.settings(self._txn) or backups.BackupSettings()
+        await self._drop_snapshots(volume, wanted, settings.since_s if settings.archive == timeline.archive.id else math.inf)
+
+    def _kept(self, volume: Volume, backup: Earlier) -> Kept:
+        one = _snapshot(self._txn, volume, backup.name)
+        return Kept(backup.number, backup.time, None if one is None else (self._writes.now_ns - one.steady_ns) / 1e9)
+
+    async def _drop_snapshots(self, volume: Volume, wanted: set[str], since_s: float) -> None:
+        """Delete the snapshots of all but these backups. Those from before `since_s` are a former archive's, and stay for as
+        long as its backups were meant to."""
+        plan, names = plan_of(volume), set(map(_snapshot_name, wanted))
+        for one in list(self._snapshots(volume)):
+            is_old = (self._writes.now_ns - one.steady_ns) / 1e9 > retention.covered_s(plan.kept, plan.interval_s)
+            if one.name not in names and (is_old or one.created_ns // 10**9 > since_s):
+                require_success(await self._writes.call(ops.DeleteSnapshot(volume.id, one.number, ops.ROOT)))
 
     async def _delete_snapshot(self, volume: Volume, backup: str) -> None:
         if (one := _snapshot(self._txn, volume, backup)) is not None:

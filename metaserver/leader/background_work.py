@@ -20,7 +20,7 @@ from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.background.task_snapshots import TaskSnapshots
-from keelfs.metaserver.backup.volume_backups import VolumeBackups, is_kept
+from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
@@ -31,6 +31,7 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.objects.garbage import is_kept
 from keelfs.raft.errors import ReplicationError
 
 _DELETES_INTERVAL_S: Final = 2.0

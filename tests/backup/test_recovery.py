@@ -168,7 +168,7 @@ def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> Non
         store.rename(home / "away")
         (root / "f").unlink()
         write(root / "g", NEW)
-        wait_for(lambda: "the backups lack" in keelfs("status", cluster.address).stdout, "the status to say so")
+        wait_for(lambda: "the leader keeps trying" in keelfs("status", cluster.address).stdout, "the status to say so")
         assert keelfs("status", "--check", cluster.address, check=False).returncode == 3
         assert keelfs("gc", cluster.url, "--delete", "--older-than", "0s", check=False).returncode == 1
         keelfs("backup", "restore", f"file://{home}/away", cluster.url_of("stale"), "--volume", VOLUME)

@@ -5,7 +5,7 @@
     3. Refuse if the backups have grown meanwhile, or a volume's store names an owner that answers.
     4. Log what makes each state a new cluster's: skip the numbers that the old one may have used, and follow a store that has
        another address. The server applies these entries at its first start, so its changelog continues the archive's.
-    5. Record the new cluster as the owner of each volume's objects.
+    5. Record the new cluster as the owner of the archive, and of each volume's objects.
 
 A file marks the directory until the end, and no server starts on it. After an interruption, the same command starts over.
 """
@@ -38,7 +38,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
-from keelfs.core.cluster import backups, catalog, forks
+from keelfs.core.cluster import backups, catalog, forks, succession
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.model import Volume
 from keelfs.metaserver.backup.archive import ArchiveDamaged
@@ -46,11 +46,12 @@ from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.settings import store_lost
-from keelfs.objects import ownership
+from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
 from keelfs.objects.ownership import Owner
 from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
+from keelfs.protos import changelog_pb2
 from keelfs.raft.local import LocalReplicator
 
 _INSTEAD: Final = (
@@ -118,6 +119,8 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
                 changes += _missing_groups(wanted, replay, groups, done)
             asyncio.run(_log(directories[group], replay, changes, done))
         for group, replay in replays.items():
+            about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
+            archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
             _claim(wanted, directories[group], replay, data[group], stores, done)
     for group in sorted(groups, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)
@@ -290,7 +293,13 @@ def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data
         if one.is_moved:
             done.remarks.append(f"volume {name} uses {one.url} now, in place of {_settings(one.volume).store_url}")
         try:
-            for prefix in one.owners if _is_own(one) else ():
+            for prefix, former in one.owners.items() if _is_own(one) else ():
+                if former is not None and former.archive not in ("", owner.archive):
+                    sharing.declare(stores.get(one.url), prefix, former.archive, owner.next_slice - 1)
+                    done.problems.append(
+                        f"the store of volume {name} names the backups {former.archive}, and not these. If those are newer, "
+                        "restore them instead; their data is kept until you delete them"
+                    )
                 ownership.write(stores.get(one.url), prefix, replace(owner, volume=_settings(one.volume).uuid, name=name))
         except ObjectStoreError as error:
             trouble = str(error)

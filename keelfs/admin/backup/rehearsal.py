@@ -23,11 +23,15 @@ from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import reads
+from keelfs.core.cluster import backups
 from keelfs.core.entry import Repair
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, chain
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.objects import policies
+from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
 _DIGEST_S: Final = 600.0  # for each range of keys
@@ -36,8 +40,8 @@ _NAMED_MAX: Final = 5
 
 @dataclass(slots=True)
 class Rehearsed:
-    """`wall_ns`: the time of day of the last change. `errors`: what a restore would lack. `warnings`: what was not checked, or
-    may do harm later."""
+    """`wall_ns`: the time of day of the last change. `is_damaged`: the latest state cannot be rebuilt. `errors`: what a restore
+    would lack. `warnings`: what was not checked, or may do harm later."""
 
     group: int
     wall_ns: int = 0
@@ -46,6 +50,7 @@ class Rehearsed:
     objects: int = 0
     earlier_backups: int = 0
     is_compared: bool = False
+    is_damaged: bool = False
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -66,11 +71,12 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
             comparison.look()
             replay.advance(comparison.look)
         except ArchiveDamaged as damage:
-            found.errors.append(str(damage))
+            found.errors, found.is_damaged = [str(damage)], True
         else:
             found.wall_ns, found.is_compared = replay.wall_ns, live is not None
-            found.errors += comparison.errors()
-            check_state(replay.store, live, progress, found)
+            found.errors = comparison.errors()
+            found.is_damaged = bool(found.errors)
+            _check_state(replay.store, live, progress, found)
     _check_earlier(archive, found)
     return found
 
@@ -126,13 +132,27 @@ class _Restored:
         raise ClientError("a backup cannot be repaired")
 
 
-def check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
+def _check_state(store: LayeredStore, live: AdminClient | None, progress: Progress, found: Rehearsed) -> None:
     """Check a restored state and its objects. Raises ClientError."""
     findings = fsck.run(_Restored(store, live), fsck.FsckOptions(), progress, lambda _: None)
     found.volumes, found.inodes, found.objects = sum(1 for _ in reads.volumes(store)), findings.inodes, findings.objects
     found.warnings += findings.trouble[:_NAMED_MAX]
+    _check_policies(store, found)
     if findings.counts:
         found.errors.append(_summary(findings))
+
+
+def _check_policies(txn: ReadTxn, found: Rehearsed) -> None:
+    """Check what the buckets of the volumes and of the backups would do to their objects."""
+    settings = backups.settings(txn)
+    prefixes: dict[str, set[str]] = {settings.store: set()} if settings is not None and settings.store else {}
+    for volume in reads.volumes(txn):
+        own = VolumeSettings.parse(volume.settings_json)
+        prefixes.setdefault(own.store_url, set()).update(prefix for _, prefix in own.objects(volume.name).prefixes())
+    for url, below in prefixes.items():
+        for one in policies.check(url, prefixes=below):
+            if not one.is_unknown:  # `keelfs doctor` says what cannot be read
+                (found.errors if one.is_fatal else found.warnings).append(one.text)
 
 
 def _summary(findings: Findings) -> str:

@@ -19,7 +19,7 @@ _ASK_S: Final = 3.0
 
 def require_unused(archive: Archive) -> None:
     """Raise ClientError if the archive's cluster answers, and does not say that it has another one."""
-    for base in [] if archive.ending() else archive.bases(1)[-1:]:
+    for base in archive.bases(1)[-1:]:
         with contextlib.suppress(ArchiveDamaged):
             addresses = archive.describe_base(base).admins.split(",")
             try:

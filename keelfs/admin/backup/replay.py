@@ -30,6 +30,8 @@ from keelfs.raft.offline.founding import STATE_NAME
 _KEYS: Final = 200_000
 #: An entry that failed in the cluster is in the log only if its operator has waived it.
 _WAIVED: Final = range(1 << 63)
+#: The precision of a time that a message suggests.
+_TICK_NS: Final = 10**6
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +52,18 @@ def bases_for(archive: Archive, target: Target) -> list[Base]:
         best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
     else:
         best = max(bases, default=None)
+    if best is not None and target.until_ns and _has_begun(archive, target, after=best.timeline):
+        best = None  # the state at that time was another timeline's, whose bases of that time are deleted
     if best is None:
         when = f" from before {time_text(target.until_ns)}" if target.until_ns else " for this backup" * bool(target.backup)
         raise ArchiveDamaged(f"{archive.store.url} has no state of Raft group {target.group}{when}")
     return [one for one in reversed(bases) if one.timeline == best.timeline and one <= best]
+
+
+def _has_begun(archive: Archive, target: Target, after: str) -> bool:
+    """Whether a later timeline had replaced this one by the target's time. One that has never had a base does not count."""
+    later = {one.timeline for one in archive.bases(target.group) if one.timeline > after}
+    return any(archive.describe_timeline(target.group, one).created_ns <= target.until_ns for one in later)
 
 
 def _created_ns(archive: Archive, base: Base) -> float:
@@ -75,6 +85,7 @@ class Replay:
         self._base = Base(target.group, "", 0, "")
         self.about = changelog_pb2.ArchivedBase()
         self.wall_ns = 0
+        self._digest = b""  # what the cluster had after the last record
         with explained(directory):
             shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
             self.store: Final = LayeredStore.open(directory / STATE_NAME)
@@ -115,7 +126,7 @@ class Replay:
                     yield chunk
 
             asyncio.run(self._applier.install(base.at, about.digest, chunks()))
-        self._base, self.about, self.wall_ns = base, about, about.created_ns
+        self._base, self.about, self.wall_ns, self._digest = base, about, about.created_ns, about.digest
 
     def advance(self, on_record: Callable[[], None] = lambda: None) -> None:
         """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
@@ -125,13 +136,21 @@ class Replay:
                 is_reached = self._apply(segments, advance, on_record)
                 self.store.checkpoint()
         except ArchiveDamaged as damage:
-            raise self._broken(str(damage)) from damage
-        if is_reached:
+            if self.store.digest != self._digest or not self._is_at_time():
+                raise self._broken(str(damage)) from damage
+            with explained(self._directory):
+                self.store.checkpoint()
+            return
+        if is_reached or self._is_at_time():
             return
         if self._target.backup is not None or any(one.timeline == self._base.timeline for one in rest):
             raise self._broken(f"the log of Raft group {self._target.group} has a gap after index {self.store.index_applied}")
         if rest and not self._target.until_ns:
             raise self._broken(f"Raft group {self._target.group} has a newer log, in timeline {rest[-1].timeline}, but no base")
+
+    def _is_at_time(self) -> bool:
+        """Whether the state is that of the wanted time, so that it does not matter what follows."""
+        return 0 < self._target.until_ns <= self.wall_ns + _TICK_NS
 
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""
@@ -156,6 +175,7 @@ class Replay:
                 if (backup is not None and record.index > backup.at) or 0 < self._target.until_ns < entry.wall_ns:
                     return True
                 self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
+                self._digest = record.digest
                 if store.digest != record.digest:
                     raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster; use its release")
                 self.wall_ns = entry.wall_ns or self.wall_ns
@@ -166,7 +186,7 @@ class Replay:
         return backup is not None and store.index_applied >= backup.at
 
     def _broken(self, why: str) -> ArchiveDamaged:
-        before = time_text(self.wall_ns)[:19]
+        before = time_text(self.wall_ns + _TICK_NS)[:23]
         return ArchiveDamaged(
             f"{why}. The backups are intact up to {before} UTC; to restore that state, add --until '{before}'"
         )

@@ -31,7 +31,7 @@ class GroupBackups:
 
 @dataclass(frozen=True, slots=True)
 class VolumeProtection:
-    """`server_loss_s`: the changes of so many last seconds would be lost with all servers; None: everything. The ages are in
+    """`server_loss_s`: the changes of so many last seconds would be lost with all servers; None: perhaps all. The ages are in
     seconds, and None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0: none are made.
     `error`: what is wrong."""
 
@@ -46,7 +46,7 @@ class VolumeProtection:
     @property
     def server_loss_text(self) -> str:
         if self.server_loss_s is None:
-            return "everything"
+            return "perhaps everything" if self.store else "everything"
         return f"the last {age_text(max(round(self.server_loss_s), 1))}" if self.server_loss_s else "nothing"
 
     @property
@@ -67,7 +67,7 @@ def of_status(status: admin_pb2.StatusReply) -> GroupBackups | None:
 
 def of_volumes(group: GroupBackups) -> Iterator[VolumeProtection]:
     status = group.status
-    loss_s = status.lag_ms / 1000 if status.store else None
+    loss_s = status.lag_ms / 1000 if status.has_state else None
     error = status.error or (status.rehearsal_error and "the last rehearsal has failed")
     for one in group.volumes:
         ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, one.last_s)]
@@ -79,7 +79,10 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
         advice = "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials"
-        yield Problem(Kind.BACKUP_MISSING, "", f"the backups lack the last {age_text(lag_s)} or more: {why}", advice)
+        what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
+        yield Problem(
+            Kind.BACKUP_MISSING, "", f"{what if status.has_state else 'the backups lack a current state'}: {why}", advice
+        )
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"
@@ -91,7 +94,10 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     if status.rehearsal_error:
         text = f"the last rehearsal of a restore has failed: {status.rehearsal_error}"
         yield Problem(
-            Kind.REHEARSAL_FAILED, "", text, "the leader has written a new base; repeat it with `keelfs backup verify`"
+            Kind.REHEARSAL_FAILED,
+            "",
+            text,
+            "see the details with `keelfs backup verify`; the leader replaces a damaged latest state",
         )
     elif status.store and (age_s := group.now_s - (status.rehearsed_s or status.since_s)) > UNREHEARSED_MAX_S:
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"

@@ -95,6 +95,7 @@ def setup(
     """Choose the store of a cluster's backups, and save their recovery key. `keelfs format` does this for a first volume."""
     from keelfs.admin.stores import backup_setup
     from keelfs.admin.stores.location import require_no_mount
+    from keelfs.objects import policies
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import make_store
 
@@ -106,14 +107,21 @@ def setup(
             raise ClientError("this cluster makes no backups; give their store with --store", exit_code=ExitCode.USAGE)
         if store:
             require_no_mount(store)
+            findings = [one for one in policies.check(store) if not one.is_unknown]
+            if fatal := [one.text for one in findings if one.is_fatal]:
+                raise ClientError("\n".join(fatal))
+            for one in findings:
+                say(f"warning: {one.text}")
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
         now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
-    if before.archive not in ("", now.archive):
+    if before.archive not in ("", now.archive) and not now.has_ended_former:
+        say(f"warning: {before.store} does not say that this cluster has left it: it is away, or another cluster writes there")
+    elif before.archive not in ("", now.archive):
         delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
-        say(f"the former backups get no more changes, and will lose data. Delete them with: {delete_old}")
+        say(f"the former backups get no more changes, and lose their data as it ages. Delete them with: {delete_old}")
     if now.groups_behind:
         fail(f"these Raft groups do not answer, and follow when they are back: {', '.join(map(str, now.groups_behind))}")
         raise typer.Exit(ExitCode.PARTIAL)
@@ -205,7 +213,9 @@ def verify(
         for number, live in lives.items():
             results.append(found := rehearse(opened.archive, number, live, silent if scheduled else byte_progress))
             if live is not None:
-                live.note_rehearsal(opened.archive.id, "; ".join(found.errors), "; ".join(found.warnings))
+                live.note_rehearsal(
+                    opened.archive.id, "; ".join(found.errors), "; ".join(found.warnings), needs_base=found.is_damaged
+                )
             if not as_json and not scheduled:
                 _show_rehearsed(found, f"Raft group {number}: " if len(lives) > 1 else "")
     if as_json:
@@ -310,6 +320,7 @@ def _restore_cluster(
         say(text)
     if until_ns:
         say("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
+        say("grants that were revoked after that time are valid again; see `keelfs grant list`")
     more = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
     say(f"start it with: {command('server', '--data', data)}{more}")
     for text in done.problems:
