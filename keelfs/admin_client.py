@@ -484,11 +484,9 @@ class AdminClient:
         """The node's time of day, in seconds since the epoch."""
         return self.status(brief=True).time_ns / 1e9
 
-    def report_mirror(self, cluster: str, source: str, index: int, now_ns: int, node: str) -> None:
-        """Report that a mirror has everything up to `index` and needs the rest."""
-        self._call(
-            "Mirror.Report", changelog_pb2.ReportRequest(cluster=cluster, source=source, index=index, now_ns=now_ns, node=node)
-        )
+    def report_mirror(self, request: changelog_pb2.ReportRequest) -> None:
+        """Report that a mirror has everything up to an index, and needs the rest."""
+        self._call("Mirror.Report", request)
 
     def set_mirror_store(self, url: str, only: Sequence[str] = ()) -> None:
         """Set the store for the mirror's copies of the data; empty: no copies. `only`: copy these volumes; none = all."""

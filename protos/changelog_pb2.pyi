@@ -527,6 +527,8 @@ class MirrorStatusReply(_message.Message):
     LAPSED_FIELD_NUMBER: _builtins.int
     NEEDS_COPY_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    CHOICE_FIELD_NUMBER: _builtins.int
     mirrors: _builtins.bool
     """false: the cluster is its own, and nothing of 2 to 9 is set"""
     source: _builtins.str
@@ -573,6 +575,8 @@ class MirrorStatusReply(_message.Message):
     """of a mirror: the source no longer has what comes next; it has to be made anew"""
     through: _builtins.str
     """of a mirror: admin addresses of the mirror that its records come from; empty = from the source"""
+    site: _builtins.str
+    """of a mirror: as in KnownMirror"""
     @_builtins.property
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """VOLUME or VOLUME/PATH whose data it gets, which is what the above is about; none = all"""
@@ -580,6 +584,10 @@ class MirrorStatusReply(_message.Message):
     @_builtins.property
     def volumes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """those that it has; none = all"""
+
+    @_builtins.property
+    def choice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """`only` as in SetStoreRequest, and so the same in all Raft groups"""
 
     def __init__(
         self,
@@ -610,10 +618,12 @@ class MirrorStatusReply(_message.Message):
         lapsed: _builtins.bool = ...,
         needs_copy: _builtins.bool = ...,
         through: _builtins.str = ...,
+        site: _builtins.str = ...,
+        choice: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "halted", b"halted", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "mirrors", b"mirrors", "needs_copy", b"needs_copy", "only", b"only", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "data_index", b"data_index", "data_lag_ms", b"data_lag_ms", "data_trouble", b"data_trouble", "epoch", b"epoch", "fenced", b"fenced", "halted", b"halted", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "lost_blocks", b"lost_blocks", "mirrors", b"mirrors", "needs_copy", b"needs_copy", "only", b"only", "pending_bytes", b"pending_bytes", "replaced_at", b"replaced_at", "replaced_by", b"replaced_by", "replaced_by_cluster", b"replaced_by_cluster", "replaces", b"replaces", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "source_cluster", b"source_cluster", "source_index", b"source_index", "store", b"store", "through", b"through", "trouble", b"trouble", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -756,6 +766,11 @@ class KnownMirror(_message.Message):
     HEARD_FIELD_NUMBER: _builtins.int
     LAPSED_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    ANNOUNCED_FIELD_NUMBER: _builtins.int
+    IN_PART_FIELD_NUMBER: _builtins.int
+    OWN_STORE_FIELD_NUMBER: _builtins.int
+    COVERS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """admin addresses of its nodes"""
@@ -764,15 +779,26 @@ class KnownMirror(_message.Message):
     behind: _builtins.int
     """log entries"""
     lag_ms: _builtins.int
-    """how much older that is than the newest entry"""
+    """the changes that it lacks were made within so long a time"""
     silent_ms: _builtins.int
-    """since it was last heard by this leader"""
+    """since it was last heard by this leader, or else since that one leads"""
     heard: _builtins.bool
     """by this leader at all"""
     lapsed: _builtins.bool
     """it has been away or behind for too long: deleted data is no longer kept for it"""
     through: _builtins.str
     """admin addresses of the mirror that its records come from; empty = from this cluster"""
+    site: _builtins.str
+    """the same in all its Raft groups: the id that the first one had when it was created"""
+    announced: _builtins.bool
+    """it is being created, and its server has not reported yet"""
+    in_part: _builtins.bool
+    """it has the metadata of some volumes only"""
+    own_store: _builtins.bool
+    @_builtins.property
+    def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the volumes of which that store has all data up to `index`; "*" = all"""
+
     def __init__(
         self,
         *,
@@ -785,10 +811,15 @@ class KnownMirror(_message.Message):
         heard: _builtins.bool = ...,
         lapsed: _builtins.bool = ...,
         through: _builtins.str = ...,
+        site: _builtins.str = ...,
+        announced: _builtins.bool = ...,
+        in_part: _builtins.bool = ...,
+        own_store: _builtins.bool = ...,
+        covers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "cluster", b"cluster", "heard", b"heard", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "silent_ms", b"silent_ms", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "heard", b"heard", "in_part", b"in_part", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -843,6 +874,11 @@ class ReportRequest(_message.Message):
     THROUGH_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     OF_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    ANNOUNCED_FIELD_NUMBER: _builtins.int
+    IN_PART_FIELD_NUMBER: _builtins.int
+    OWN_STORE_FIELD_NUMBER: _builtins.int
+    COVERS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     index: _builtins.int
@@ -854,6 +890,13 @@ class ReportRequest(_message.Message):
     """the identity of the mirror's node; only admin and read-write mirrors may name another"""
     of: _builtins.str
     """to that mirror, when the source cannot be reached: the source's id, to which it is passed on"""
+    site: _builtins.str
+    """As in KnownMirror:"""
+    announced: _builtins.bool
+    in_part: _builtins.bool
+    own_store: _builtins.bool
+    @_builtins.property
+    def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -864,10 +907,15 @@ class ReportRequest(_message.Message):
         through: _builtins.str = ...,
         node: _builtins.str = ...,
         of: _builtins.str = ...,
+        site: _builtins.str = ...,
+        announced: _builtins.bool = ...,
+        in_part: _builtins.bool = ...,
+        own_store: _builtins.bool = ...,
+        covers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1072,6 +1120,7 @@ class ArrivedReply(_message.Message):
     SOURCE_NS_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     position: _builtins.int
     missed: _builtins.bool
     source_index: _builtins.int
@@ -1079,6 +1128,8 @@ class ArrivedReply(_message.Message):
     source_ns: _builtins.int
     store: _builtins.str
     """the mirror's own"""
+    group: _builtins.int
+    """the Raft group that answers"""
     @_builtins.property
     def slices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -1105,10 +1156,11 @@ class ArrivedReply(_message.Message):
         source_ns: _builtins.int = ...,
         store: _builtins.str = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["missed", b"missed", "only", b"only", "position", b"position", "sizes", b"sizes", "slices", b"slices", "source_index", b"source_index", "source_ns", b"source_ns", "store", b"store", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "missed", b"missed", "only", b"only", "position", b"position", "sizes", b"sizes", "slices", b"slices", "source_index", b"source_index", "source_ns", b"source_ns", "store", b"store", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1072,6 +1072,11 @@ class NoteMirror(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    ANNOUNCED_FIELD_NUMBER: _builtins.int
+    IN_PART_FIELD_NUMBER: _builtins.int
+    OWN_STORE_FIELD_NUMBER: _builtins.int
+    COVERS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """its id, and the admin addresses of its nodes"""
@@ -1079,6 +1084,13 @@ class NoteMirror(_message.Message):
     now_ns: _builtins.int
     node: _builtins.str
     """the identity that has reported this"""
+    site: _builtins.str
+    """As in KnownMirror of changelog.proto:"""
+    announced: _builtins.bool
+    in_part: _builtins.bool
+    own_store: _builtins.bool
+    @_builtins.property
+    def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -1087,10 +1099,15 @@ class NoteMirror(_message.Message):
         index: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         node: _builtins.str = ...,
+        site: _builtins.str = ...,
+        announced: _builtins.bool = ...,
+        in_part: _builtins.bool = ...,
+        own_store: _builtins.bool = ...,
+        covers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "index", b"index", "node", b"node", "now_ns", b"now_ns", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

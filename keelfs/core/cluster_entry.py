@@ -103,6 +103,12 @@ class NoteMirror:
     index: int
     now_ns: int
     node: str = ""  # the identity that has reported this
+    # The fields of claims.Holdings:
+    site: str = ""
+    announced: bool = False
+    in_part: bool = False
+    own_store: bool = False
+    covers: tuple[str, ...] = ()
 
 
 @value

@@ -55,6 +55,13 @@ class SliceSet:
                 page = pages[number >> _PAGE_BITS] = bytearray(1 << _PAGE_BITS - 3)
             page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] |= 1 << (number & 7)
 
+    def __or__(self, other: SliceSet) -> SliceSet:
+        both = SliceSet()
+        for number in self._pages.keys() | other._pages.keys():
+            bits = int.from_bytes(self._pages.get(number, b"")) | int.from_bytes(other._pages.get(number, b""))
+            both._pages[number] = bytearray(bits.to_bytes(1 << _PAGE_BITS - 3))
+        return both
+
     def firsts(self) -> list[int]:
         """Where each group of neighbours begins."""
         return [page << _PAGE_BITS for page in self._pages]
@@ -72,6 +79,15 @@ class Needed(NamedTuple):
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
+
+    def joined(self, other: Needed) -> Needed:
+        """What either of two Raft groups needs."""
+        leased: list[tuple[int, int]] = []
+        for first, last in sorted([*self.leased, *other.leased]):
+            if leased and first <= leased[-1][1]:
+                first, last = leased[-1][0], max(last, leased.pop()[1])
+            leased.append((first, last))
+        return Needed(self.used | other.used, self.doomed | other.doomed, leased, max(self.next_slice, other.next_slice))
 
     def kind(self, slice_id: int) -> Kind:
         slice_id |= self.origin << ORIGIN_SHIFT

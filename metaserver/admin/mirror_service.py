@@ -9,7 +9,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core import machine, reads
+from keelfs.core import reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.cluster import chosen, claims, mirror, succession
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
@@ -19,12 +19,11 @@ from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.mirror import new_source, node_grants, promotion
 from keelfs.metaserver.mirror.follower import Follower
-from keelfs.metaserver.mirror.known_mirrors import MirrorProgress
 from keelfs.metaserver.mirror.mirror_store import require_data
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.session.endings import Ending
-from keelfs.metaserver.settings import check_store
+from keelfs.metaserver.settings import check_store, check_volume_name
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.protos.meta_pb2 import End
@@ -68,6 +67,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             lapsed=leader_state.mirroring.reports is not None and leader_state.mirroring.reports.lapsed,
             epoch=succession.epoch(self._txn),
             through=at.through,
+            site=at.site or self._resources.cluster_id(),
             volumes=self._names(at),
             only=await leader_state.mirroring.copying.names(at),
             **leader_state.mirroring.copying.status(at),
@@ -240,6 +240,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             chosen.directories(request.only)
         except ValueError as error:
             raise AdminError(errno.EINVAL, "bad-choice", "a directory is chosen by its inode: VOLUME/INODE") from error
+        for one in request.only:  # the source would refuse reports with other names
+            check_volume_name(one.partition("/")[0])
         leader_state = self._leader_state()
         await leader_state.mirroring.copying.set_store(request.url, tuple(request.only))
         leader_state.streams.end_streams(MOVED)
@@ -258,9 +260,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
-        newest, newest_ns = self._resources.last_record(), machine.last_time(self._txn)
-        known = [] if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.progress()
-        return changelog_pb2.ListMirrorsReply(mirrors=[_described(one, newest, newest_ns) for one in known])
+        known = () if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.described()
+        return changelog_pb2.ListMirrorsReply(mirrors=known)
 
     @answering
     async def Forget(self, request: changelog_pb2.ForgetMirrorRequest, context: object) -> changelog_pb2.ForgetMirrorReply:
@@ -283,8 +284,15 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if leader_state.mirroring.reports is not None:
             return await leader_state.mirroring.reports.pass_on(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
+        held = claims.holdings_in(request)
         counts = await leader_state.mirroring.followed_by.report(
-            request.cluster, request.source, request.index, request.now_ns, through=request.through, node=request.node
+            request.cluster,
+            request.source,
+            request.index,
+            request.now_ns,
+            through=request.through,
+            node=request.node,
+            held=held,
         )
         async with leader_state.mirroring.followed_by.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
@@ -313,18 +321,3 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         # Afterwards this cluster would refuse the changes that leaseholders have not sent yet.
         async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
             return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)
-
-
-def _described(known: MirrorProgress, newest: int, newest_ns: int) -> changelog_pb2.KnownMirror:
-    behind = max(newest - known.index, 0)
-    return changelog_pb2.KnownMirror(
-        cluster=known.cluster,
-        source=known.source,
-        index=known.index,
-        behind=behind,
-        lag_ms=max(newest_ns - known.has_ns, 0) // 1_000_000 if behind else 0,
-        silent_ms=int(known.silent_s * 1000) if known.silent_s is not None else 0,
-        heard=known.silent_s is not None,
-        through=known.through,
-        lapsed=known.lapsed,
-    )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from keelfs import __version__
 from keelfs.base.paced import paced
 from keelfs.core import keys, numbers, quarantine, reads
-from keelfs.core.cluster import formats, succession
+from keelfs.core.cluster import formats, mirror, succession
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
@@ -25,11 +25,12 @@ from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.mirror import known_mirrors
 from keelfs.metaserver.replica import backup_state
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.settings import store_lost
-from keelfs.protos import admin_pb2
+from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.tls import certificate_expiry
 
 if TYPE_CHECKING:
@@ -101,6 +102,18 @@ def orphan_count(txn: ReadTxn) -> int:
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
+def _mirrors(resources: ServerResources, leader_state: LeaderState | None) -> list[changelog_pb2.KnownMirror]:
+    """None at a mirror, whose claims are its source's, and none if a claim is damaged."""
+    try:
+        if mirror.find(resources.store) is not None:
+            return []
+        if leader_state is not None:
+            return list(leader_state.mirroring.followed_by.described())
+        return list(known_mirrors.described_from_state(resources.store, resources.last_record()))
+    except CorruptState:
+        return []
+
+
 async def reply(resources: ServerResources, leadership: Leadership, *, brief: bool) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
     doomed = 0 if brief else (await doomed_counts(resources.store)).total()
@@ -144,6 +157,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         stalls=resources.stalls.listed(),
         group=resources.config.group if referrals.has_groups(resources) else 0,
         catalog_behind_ms=int(leader_state.catalog.behind_s * 1000) if leader_state is not None else 0,
+        mirrors=_mirrors(resources, leader_state),
     )
     await _add_volumes(told, store, volumes, brief=brief)
     if leader_state is not None:

@@ -87,8 +87,7 @@ class Moving:
         try:
             reply = await self._calls.call(group, "MoveStep", request, _CALL_S)
         except (CallFailed, UnknownGroup) as error:
-            why = "; check it with `keelfs status`" if "Connection refused" in str(error) else f": {error}"
-            raise Unanswered(f"Raft group {group} does not answer{why}") from error
+            raise Unanswered(f"Raft group {group} does not answer: {error}; check it with `keelfs status`") from error
         return Answer(Result(reply.errno, reply.detail, count=reply.has_more), reply.steady_ns)
 
     def _sessions_of(self, volume: int) -> list[int]:

@@ -1,8 +1,9 @@
 """The mirrors of this cluster, as its leader knows them: how far each has come, and which deleted data must be kept for it.
 
 Each mirror reports once a second up to which index it has everything. The reports are kept in memory. They are written to the
-state (core/claims.py) when a mirror is new, and otherwise every NOTE_S if anything else was logged meanwhile. So a mirror adds
-almost nothing to the log. A new leader's knowledge may be that much older, so it keeps slightly more data.
+state (core/claims.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was logged
+meanwhile. So a mirror adds almost nothing to the log. A new leader's knowledge may be that much older, so it keeps slightly
+more data.
 
 Objects that the slowest mirror may still need are not handed out for deletion. When a mirror is further behind than the
 retention, silent or not, its claim lapses, until it has caught up. No claim lapses in the first moments of a leadership, so
@@ -19,10 +20,12 @@ from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine
 from keelfs.core.cluster import claims
+from keelfs.core.cluster.claims import NOTHING, Holdings, MirrorClaim
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.protos import changelog_pb2
 
 _log = get_logger(__name__)
 
@@ -50,6 +53,7 @@ class MirrorProgress(NamedTuple):
     silent_s: float | None
     lapsed: bool
     through: str = ""
+    holdings: Holdings = NOTHING
 
 
 class Mirrors:
@@ -72,6 +76,8 @@ class Mirrors:
         self._retention_ns = int(retention_s * 1e9)
         self._grace_s = min(GRACE_S, retention_s)
         self._heard: dict[str, _Heard] = {}
+        self._began_s = clock()
+        self._complete_s: dict[str, float] = {}  # when a mirror last reported that it has everything
         self._changes = 0  # entries of this leadership other than notes
         self._noted: dict[str, tuple[float, int]] = {}  # when, and after how many changes; -1: it lacked some
         self._late_since: dict[str, float] = {}
@@ -82,22 +88,28 @@ class Mirrors:
         """Count the entries that a mirror could lack."""
         self._changes += any(type(item.op) is not ops.NoteMirror for item in items)
 
-    async def report(self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "") -> bool:
+    async def report(
+        self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "", held: Holdings = NOTHING
+    ) -> bool:
         """Handle a mirror's report that it has everything up to `index`, which has the timestamp `now_ns`. Returns whether its
         claim counts. Raises ReplicationError, FsError."""
-        claims.check(cluster, source, node)
+        claims.check(cluster, source, node, held)
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
         self._heard[cluster] = _Heard(index, has_ns, self._clock(), through)
+        if complete:
+            self._complete_s[cluster] = self._clock()
         claim = next((one for one in claims.all_claims(self._txn) if one.cluster == cluster), None)
         at_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
         due = index > claim.index and changes != self._changes and self._clock() - at_s >= NOTE_S if claim is not None else True
-        if claim is None or (claim.source, claim.node) != (source, node) or due:
+        if claim is None or (claim.source, claim.node, claim.holdings) != (source, node, held) or due:
             self._noted[cluster] = (self._clock(), self._changes if complete else -1)
-            result = await self._writes.call(ops.NoteMirror(cluster, source, index, now_ns, node), can_wait=claim is not None)
+            note = ops.NoteMirror(cluster, source, index, now_ns, node, *held)
+            result = await self._writes.call(note, can_wait=claim is not None)
             if result.errno:
                 self._heard.pop(cluster, None)
+                self._complete_s.pop(cluster, None)
                 raise FsError(result.errno, result.detail)
             if claim is None:
                 _log.info("a mirror follows this cluster", mirror=cluster, source=source, index=index)
@@ -107,18 +119,28 @@ class Mirrors:
         """Remove a mirror, and keep no more data for it. Raises ReplicationError."""
         await self._writes.call(ops.ForgetMirror(cluster))
         self._heard.pop(cluster, None)
+        self._complete_s.pop(cluster, None)
         self._noted.pop(cluster, None)
 
     def progress(self) -> Iterator[MirrorProgress]:
         """Every mirror with its latest known position."""
         for claim in claims.all_claims(self._txn):
-            heard = self._heard.get(claim.cluster)
-            lapsed = claim.cluster in self._lapsed
-            if heard is None:
-                yield MirrorProgress(claim.cluster, claim.source, claim.index, claim.now_ns - 1, None, lapsed)
-            else:
+            known = _noted(claim)._replace(lapsed=claim.cluster in self._lapsed)
+            if (heard := self._heard.get(claim.cluster)) is not None:
                 silent_s = self._clock() - heard.at_s
-                yield MirrorProgress(claim.cluster, claim.source, heard.index, heard.has_ns, silent_s, lapsed, heard.through)
+                known = known._replace(index=heard.index, has_ns=heard.has_ns, silent_s=silent_s, through=heard.through)
+            yield known
+
+    def described(self) -> Iterator[changelog_pb2.KnownMirror]:
+        """Every mirror, for operators."""
+        now_s = self._clock()
+        for known in self.progress():
+            told = _described(self._txn, known, self._last_record())
+            if not told.heard:
+                told.silent_ms = int((now_s - self._began_s) * 1000)
+            if known.cluster in self._complete_s:  # the idle time before the first change that it lacks is no lag
+                told.lag_ms = min(told.lag_ms, int((now_s - self._complete_s[known.cluster]) * 1000))
+            yield told
 
     def needed_ns(self) -> int | None:
         """The latest log timestamp up to which slices queued for deletion may be deleted; None: no limit."""
@@ -145,3 +167,28 @@ class Mirrors:
         for cluster in self._lapsed - lapsed:
             _log.info("deleted data is kept for the mirror again, or it was forgotten", mirror=cluster)
         self._lapsed = lapsed
+
+
+def described_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
+    """Like `Mirrors.described`, on a node that does not lead. `newest`: the index of its newest record."""
+    return (_described(txn, _noted(claim), newest) for claim in claims.all_claims(txn))
+
+
+def _noted(claim: MirrorClaim) -> MirrorProgress:
+    return MirrorProgress(claim.cluster, claim.source, claim.index, claim.now_ns - 1, None, False, holdings=claim.holdings)
+
+
+def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb2.KnownMirror:
+    behind = max(newest - known.index, 0)
+    return changelog_pb2.KnownMirror(
+        cluster=known.cluster,
+        source=known.source,
+        index=known.index,
+        behind=behind,
+        lag_ms=max(machine.last_time(txn) - known.has_ns, 0) // 1_000_000 if behind else 0,
+        silent_ms=int((known.silent_s or 0) * 1000),
+        heard=known.silent_s is not None,
+        through=known.through,
+        lapsed=known.lapsed,
+        **known.holdings._replace(site=known.holdings.site or known.cluster)._asdict(),
+    )

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import footprint, keys
-from keelfs.core.cluster import chosen, mirror
+from keelfs.core.cluster import catalog, chosen, mirror
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
@@ -147,7 +147,7 @@ class Copying:
     def arrived(self, after: int) -> changelog_pb2.ArrivedReply:
         """The slices that are new since the position `after`."""
         at = mirror.find(self._txn)
-        reply = changelog_pb2.ArrivedReply(position=self._next)
+        reply = changelog_pb2.ArrivedReply(position=self._next, group=self._config.group)
         if at is None:
             return reply
         if at.store is not None:
@@ -191,6 +191,7 @@ class Copying:
         whole = at.store.whole
         return {
             "store": at.store.url,
+            "choice": at.store.only,
             "data_index": at.store.index if whole else 0,
             "data_lag_ms": max(at.now_ns - at.store.now_ns, 0) // 1_000_000 if whole and at.store.index < at.index else 0,
             "pending_bytes": self._told.pending_bytes,
@@ -203,11 +204,14 @@ class Copying:
         only = at.store.only if at.store is not None else ()
         below = chosen.directories(only)
         paths = await DirectoryPaths(self._txn).of(below.values()) if below else {}
-        gone = b" (a directory that was removed)"
-        return [
-            one.partition("/")[0] + (paths[below[one]] or gone).decode("utf-8", "backslashreplace") if one in below else one
-            for one in only
-        ]
+
+        def name(one: str) -> str:
+            volume = one.partition("/")[0]
+            is_elsewhere = catalog.home(self._txn, volume) != catalog.own_group(self._txn)
+            missing = b" (a directory in another Raft group)" if is_elsewhere else b" (a directory that was removed)"
+            return volume + (paths[below[one]] or missing).decode("utf-8", "backslashreplace")
+
+        return [name(one) if one in below else one for one in only]
 
     async def _propose(self, op: ops.MirrorStore) -> None:
         item = ops.Item(0, 0, 0, op)

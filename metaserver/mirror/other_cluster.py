@@ -24,6 +24,22 @@ if TYPE_CHECKING:
 _BATCH_BYTES_MAX: Final = 96 << 20
 _HOPS_MAX: Final = 3
 _NODE_S: Final = 2.0
+#: Why a node was not reached, by a part of gRPC's text. The first match counts.
+_UNREACHED: Final = {
+    "Connection refused": "no server listens there",
+    "resolving": "its host name is unknown",
+    "DNS resolution": "its host name is unknown",
+    "unreachable": "the network has no route to it",
+    "No route": "the network has no route to it",
+    "certificate has expired": "its certificate has expired",
+    "CERTIFICATE_VERIFY_FAILED": "its certificate is not of a CA that this node trusts",
+    "Hostname Verification": "its certificate was not made for this address",
+    "WRONG_VERSION_NUMBER": "it does not use TLS",
+    "FD Shutdown": "it does not answer",
+    "timed out": "it does not answer",
+    "failed to connect": "it accepts no connection; check its port, and that it trusts this node's certificate",
+    "": "the connection broke",
+}
 
 
 class CallFailed(MetaserverError):
@@ -31,8 +47,12 @@ class CallFailed(MetaserverError):
     `leader`: the node to ask instead, if the node named one."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
-        super().__init__(error.details() or error.code().name)
-        trailers = dict(error.trailing_metadata() or ())
+        trailers, text = dict(error.trailing_metadata() or ()), error.details() or error.code().name
+        if "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.UNAVAILABLE:
+            text = next(why for sign, why in _UNREACHED.items() if sign in text)
+        elif "keelfs-reason" not in trailers and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+            text = "it did not answer in time"
+        super().__init__(text)
         self.code = error.code()
         self.reason = str(trailers.get("keelfs-reason", ""))
         self.leader = str(trailers.get("keelfs-leader", ""))

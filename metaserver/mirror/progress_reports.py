@@ -59,8 +59,9 @@ class Reports:
         return reply
 
     async def _report(self) -> None:
-        index, now_ns = mirror.needs(self._resources.store)
-        if not index:
+        txn = self._resources.store
+        (index, now_ns), at = mirror.needs(txn), mirror.find(txn)
+        if not index or at is None:
             return
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),
@@ -68,6 +69,7 @@ class Reports:
             index=index,
             now_ns=now_ns,
             through=self._between.source if self._between is not None else "",
+            **mirror.holdings(txn, at)._asdict(),
         )
         self.trouble = unheard = await self._tell(self._source, request)
         if unheard and self._between is not None:

@@ -160,6 +160,26 @@ def test_a_promoted_mirror_is_a_sound_cluster_with_numbers_of_its_own() -> None:
     assert list(invariants.check(copy.store)) == []
 
 
+@pytest.mark.parametrize(
+    ("whole", "only", "volumes", "covers"),
+    [
+        (False, (), (), ()),
+        (True, (), (), ("*",)),
+        (True, ("vol/5", "another"), (), ("another",)),
+        (True, (), (1, 9), ("vol",)),
+        (True, (), (9,), ()),
+        (True, ("vol/5", "another"), (1,), ()),
+    ],
+)
+def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
+    whole: bool, only: tuple[str, ...], volumes: tuple[int, ...], covers: tuple[str, ...]
+) -> None:
+    source = Source()
+    at = Copy(source, source.records[1]).at._replace(store=mirror.Store("file:///own", 1, 1, whole, only), volumes=volumes)
+    assert mirror.holdings(source.store, at).covers == covers
+    assert not mirror.holdings(source.store, at._replace(store=None)).covers
+
+
 def test_a_store_of_its_own_is_in_its_own_key_and_the_volumes_move_there_at_the_end() -> None:
     source = Source()
     for number in range(4):

@@ -326,6 +326,25 @@ async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_
     assert cluster.move_in(target).phase is Phase.GONE
 
 
+async def test_a_volume_between_two_groups_of_a_promoted_mirror_gets_the_mirrors_store() -> None:
+    """It kept only the source's store, which may be lost."""
+    cluster = Cluster(6, steps=0)
+    cluster.busy, cluster.check = False, lambda: None  # type: ignore[method-assign]
+    cluster.groups[2].now_ns += SECOND  # so that the simulation does not expect equal keys
+    cluster.load.world.serve(e.SetVolume(cluster.volume, '{"store":"file:///lost"}'))
+
+    def promote() -> None:
+        for group in cluster.groups.values():
+            group.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
+            assert not group.serve(e.EndMirror(store="file:///own", whole=True)).errno
+
+    once_at(cluster, Receive.ACTIVATE, promote)
+    await cluster.move()
+    settings = reads.volume_by_name(cluster.groups[2].txn, "vol").settings_json
+    assert '"far_store":"file:///lost"' in settings
+    assert '"store":"file:///own"' in settings
+
+
 @pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])
 async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ahead_ns: int) -> None:
     cluster = Cluster(1, steps=0)

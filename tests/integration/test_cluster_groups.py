@@ -6,16 +6,22 @@ import json
 import os
 import shutil
 import signal
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
-from keelfs.admin.node import group_images, processes
+from keelfs.admin.node import cluster_view, group_images, processes
 from keelfs.admin.node.image_download import download
+from keelfs.admin.node.site_loss import best_cover
+from keelfs.admin.stores import mirror_copying
+from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import silent
+from keelfs.base.rate import Pace
 from tests.cluster import Cluster, keelfs
 from tests.keelfs.test_cli_groups import create, listed, volumes
 from tests.waiting import DEADLINE_S, wait_for
@@ -256,7 +262,6 @@ def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> 
             source.unmount("mnt")
             until(lambda: follows(mirror, 3), "three mirrored groups")
             assert len(json.loads(keelfs("mirror", "list", source.address, "--json").stdout)) == 3
-            assert "not supported" in keelfs("mirror", "store", f"file://{home}/own", mirror.address, check=False).stderr
             mount = mirror.mount("mnt", url=mirror.url_of("later"))
             wait_for(lambda: (mount / "a").exists() and (mount / "a").read_text() == "kept")
             mirror.unmount("mnt")
@@ -270,6 +275,98 @@ def test_a_mirror_has_all_groups_also_later_ones_and_is_promoted(home: Path) -> 
             source.server.wait()
             source.server.start()
             until(lambda: follows(source, 3), "the old source as a mirror")
+
+
+def has_data(source: Cluster, mirror: Cluster) -> bool:
+    """Whether the mirror's store has all data of an idle source, in every group."""
+    with source.admin() as client:
+        newest = [one.changelog_stat().last for one in client.each_group().values()]
+    return [one["data_index"] for one in mirror_groups(mirror)] == newest
+
+
+def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source_and_its_store_are_lost(home: Path) -> None:
+    files: dict[str, dict[str, bytes]] = {"test": {}, "later": {}, "moved": {}}
+
+    def write(cluster: Cluster, name: str, *names: str) -> None:
+        for volume in names:
+            mount = cluster.mount(volume, url=cluster.url_of(volume))
+            assert {path.name: path.read_bytes() for path in mount.iterdir()} == files[volume]
+            files[volume][name] = os.urandom(300_000)
+            (mount / name).write_bytes(files[volume][name])
+            cluster.unmount(volume)
+
+    with Cluster(home, groups=2) as source:
+        source.server.start()  # with one group
+        for volume in ("test", "moved"):
+            source.keelfs("format", source.url_of(volume), "--store", source.store)
+        write(source, "first", "test")
+        with source.mirror("mirror", "--store", f"file://{home}/own") as mirror:
+            source.keelfs("cluster", "group", "add", source.address)
+            mirror.server.start()
+            source.keelfs("format", source.url_of("later"), "--store", source.store, "--group", 2)
+            until(lambda: follows(mirror, 2), "the later group")
+            write(source, "second", "later")
+            mirror.freeze("n1")  # the first group sees the next file only when its volume has gone
+            try:
+                write(source, "before the move", "moved")
+                with source.admin() as client:
+                    client.move_volume("moved", 2)
+                    until(lambda: client.volume("moved").group == 2, "the move")
+            finally:
+                mirror.thaw("n1")
+            source.keelfs("volume", "move", source.url_of("moved"), "--group", 2)
+            until(lambda: has_data(source, mirror), "all data")
+            with source.admin() as client:
+                view = cluster_view.look_at_groups(client.addresses, source.connect)
+            assert not cluster_view.judge(view).problems
+            assert all(best_cover(one, "moved") for one in view.groups)
+
+            with mirror.admin() as client, closing(MirrorCopier(client, pace=Pace(0))) as copier:
+                copier.once()
+                with patch.multiple(mirror_copying, YOUNG_S=-60.0, DELAY_S=0.0):
+                    assert copier.remove_garbage() == 0
+            shutil.rmtree(next(home.glob("own/later*/chunks")))
+            assert json.loads(keelfs("mirror", "copy", mirror.address, "--json").stdout)["blocks"] == 1
+
+            until(lambda: has_data(source, mirror), "all data")
+            source.kill("n1")
+            os.kill(source.group_pid("n1", 2) or 0x7FFFFFFF, signal.SIGKILL)
+            shutil.rmtree(home / "objects")
+            until(lambda: all(one["trouble"] for one in mirror_groups(mirror)), "the mirror to miss its source")
+            keelfs("mirror", "promote", mirror.address, "--yes")
+            write(mirror, "at the new owner", *files)
+            with mirror.admin() as client:
+                assert not any("/objects" in one.settings_json for one in client.volumes())
+
+
+def test_all_groups_of_a_mirror_get_its_store_and_its_choice(home: Path) -> None:
+    def stores() -> set[str]:
+        return {one["store"].rpartition("/")[2] for one in mirror_groups(mirror)}
+
+    with Cluster(home, groups=2) as source:
+        source.start("--group", 2)
+        mount = source.mount("mnt")
+        (mount / "chosen").mkdir()
+        (mount / "chosen/a").write_bytes(os.urandom(100_000))
+        (mount / "other").write_bytes(os.urandom(200_000))
+        source.unmount("mnt")
+        words = ("--source", source.address, "--data", home / "no", "--name", "m", "--listen", "127.0.0.1:1")
+        assert (
+            "cannot follow a cluster with several" in keelfs("mirror", "create", *words, "--volume", "test", check=False).stderr
+        )
+        with source.mirror("mirror", "--store", f"file://{home}/own", "--only", "test/chosen") as mirror:
+            mirror.server.start()
+            until(lambda: has_data(source, mirror), "the chosen data")
+            assert [one["only"] for one in mirror_groups(mirror)] == [
+                ["test (a directory in another Raft group)"],
+                ["test/chosen"],
+            ]
+            assert [path.name.split("_")[-1] for path in home.glob("own/*/chunks/**/*_*")] == ["100000"]
+            keelfs("mirror", "store", f"file://{home}/second", mirror.address)
+            assert stores() == {"second"}
+            until(lambda: len([*home.glob("second/*/chunks/**/*_*")]) == 2, "all data")
+            keelfs("mirror", "store", "none", mirror.address)
+            assert stores() == {""}
 
 
 def test_an_interrupted_promotion_still_takes_the_groups_off_the_nodes_of_the_source(home: Path) -> None:

@@ -75,6 +75,8 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     sites.servers["old"].kill()
 
     sites.serve("new")
+    wait_for(lambda: "no server listens there" in sites.standing(new)["trouble"], "the mirror to miss its source")
+    assert "behind   unknown\n" in sites.ok("mirror", "status", new)
     promoted = json.loads(sites.ok("mirror", "promote", new, "--yes", "--json"))
     assert (promoted["epoch"], promoted["complete"]) == (1, False)
     sites.serve("old", "--listen", old)

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +17,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.rate import Pace
 from keelfs.objects import block, ownership, sharing
 from keelfs.objects.block import BlockId
+from keelfs.objects.garbage import Kind, Needed, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
@@ -30,7 +30,12 @@ BLOCK = 64 << 10
 class Mirror:
     """What the worker asks of a mirror, and what it was told."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, group: int = 1) -> None:
+        self.group = group
+        self.groups = {group: self}
+        self.name, self.id, self.moves = "v", 1, 0  # of its volume; without a name, it has none
+        self.placed: list[str] = []
+        self.unlisted: list[str] = []
         self.source, self.own = LocalDir(home / "source"), LocalDir(home / "own")
         self.used: dict[int, int] = {}
         self.doomed: set[int] = set()
@@ -45,34 +50,58 @@ class Mirror:
         for index in range(-(-size // BLOCK)):
             length = block_size(size, index, BLOCK)
             data = block.encode(bytes([number % 251]) * length, BlockId("u", number, index, length))
-            self.source.put(object_key("v", number, index, length), (b"x" * length, data[length:]) if damaged else (data,))
+            self.source.put(
+                object_key(self.name, number, index, length), (b"x" * length, data[length:]) if damaged else (data,)
+            )
         self.used[number] = size
         self.came.append(number)
         self.index += 1
 
     def own_volumes(self) -> list[Any]:
         settings = {"store": self.source.url, "block_bytes": BLOCK, "uuid": "u"}
-        return [SimpleNamespace(id=1, name="v", destroyed=False, settings_json=json.dumps(settings))]
+        place = {"id": self.id, "name": self.name, "group": self.group, "moves": self.moves}
+        return [admin_pb2.Volume(settings_json=json.dumps(settings), **place)] if self.name else []  # type: ignore[arg-type]
+
+    def own_list(self) -> admin_pb2.ListVolumesReply:
+        return admin_pb2.ListVolumesReply(volumes=self.own_volumes(), placed=self.placed, unlisted=self.unlisted)
+
+    def each_group(self) -> dict[int, Mirror]:
+        return self.groups
+
+    def add_group(self, name: str = "") -> Mirror:
+        """A second Raft group, with the same stores."""
+        other = self.groups[2] = Mirror(Path(self.own.url.removeprefix("file://")).parent, 2)
+        other.groups, other.name, other.id = self.groups, name, 2
+        return other
+
+    def give(self, other: Mirror) -> None:
+        """Move the volume."""
+        other.name, other.id, other.moves, other.used = self.name, self.id, self.moves + 1, self.used
+        self.name, self.used = "", {}
+
+    def kept(self, prefix: str = "v") -> list[int]:
+        """The slices in the mirror's store."""
+        return sorted(int(info.key.split("/")[-1].split("_")[0]) for info in self.own.list(f"{prefix}/chunks/"))
 
     def slices_in_use(self, *, copies: bool) -> Iterator[admin_pb2.SlicesInUsePiece]:
         assert copies
         piece = admin_pb2.SlicesInUsePiece(index=5, next_slice=1000, source_index=self.index, source_ns=self.index * 10)
         piece.used.extend(self.used)
         piece.sizes.extend(self.used.values())
-        piece.volumes.extend([1] * len(self.used))
+        piece.volumes.extend([self.id] * len(self.used))
         piece.doomed.extend(self.doomed)
         piece.end = True
         yield piece
 
     def mirror_arrived(self, after: int) -> changelog_pb2.ArrivedReply:
-        reply = changelog_pb2.ArrivedReply(position=100 + len(self.came), store=self.store, only=self.only)
+        reply = changelog_pb2.ArrivedReply(position=100 + len(self.came), store=self.store, only=self.only, group=self.group)
         if after < 100 or self.missed:
             reply.missed = True
             return reply
         for number in self.came[after - 100 :]:
             reply.slices.append(number)
             reply.sizes.append(self.used.get(number, 5))
-            reply.volumes.append(1)
+            reply.volumes.append(self.id)
         reply.source_index, reply.source_ns = self.index, self.index * 10
         return reply
 
@@ -219,28 +248,129 @@ def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monke
     worker.once()
     del mirror.used[4], mirror.used[5], mirror.used[6]
     mirror.doomed.add(6)  # the source's clients have not deleted it yet
-    url = mirror.source.url
-    assert worker.remove_garbage("v", url) == 0
+    assert worker.remove_garbage() == 0
     now_s[0] = mirror_copying.DELAY_S + 1
     mirror.used[5] = 10  # which cannot be, and then is no reason to lose data
-    assert worker.remove_garbage("v", url) == 1
+    assert worker.remove_garbage() == 1
     assert [info.key.split("/")[-1] for info in mirror.own.list("v/chunks/")] == [f"{n}_0_10" for n in (1, 2, 3, 5, 6)]
     del mirror.used[1]
     sharing.declare(mirror.source, "v", "abc", 2)  # a volume that was loaded from a dump needs it
-    worker.remove_garbage("v", url)
+    worker.remove_garbage()
     now_s[0] *= 3
-    assert worker.remove_garbage("v", url) == 0
+    assert worker.remove_garbage() == 0
 
 
+@pytest.fixture
+def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Garbage is removed when it is first seen."""
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "DELAY_S", 0.0)
+
+
+def check_hourly(*groups: Mirror) -> None:
+    for one in groups:
+        one.worker().look_again(lambda one=one: nullcontext(one))  # type: ignore[misc,arg-type]
+
+
+@pytest.mark.usefixtures("at_once")
 def test_nothing_is_removed_when_the_source_cannot_be_asked(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     worker = mirror.worker()
     worker.once()
     mirror.used.clear()
     (tmp_path / "source").rename(tmp_path / "gone")
-    with pytest.raises(ObjectStoreError):
-        worker.remove_garbage("v", mirror.source.url)
+    assert worker.remove_garbage() == 0
     assert len(list(mirror.own.list("v/"))) == 1
+
+
+@pytest.mark.usefixtures("at_once")
+def test_the_lost_store_of_a_destroyed_volume_holds_back_no_other_garbage(mirror: Mirror, tmp_path: Path) -> None:
+    mirror_store.note_prefixes(mirror.own, 1, {"old": f"file://{tmp_path}/gone"})
+    mirror.write(1, 10)
+    check_hourly(mirror)
+    mirror.used.clear()
+    check_hourly(mirror)
+    assert mirror.kept() == []
+
+
+@pytest.mark.usefixtures("at_once")
+@pytest.mark.parametrize("name", ["w", "v"])
+def test_a_group_keeps_the_objects_of_another_also_below_a_prefix_that_was_its_own(mirror: Mirror, name: str) -> None:
+    other = mirror.add_group()
+    mirror.write(1, 10)
+    check_hourly(mirror)
+    mirror.name, mirror.used, other.name = "", {}, name  # destroyed, and a new volume in the other group
+    other.write(2, 10)
+    other.write(3, 10)
+    check_hourly(other, mirror)
+    assert (mirror.kept(name), 1 in mirror.kept()) == ([2, 3], False)
+    del other.used[2]
+    check_hourly(other, mirror)
+    assert mirror.kept(name) == [3]
+    other.name, other.used = "", {}
+    check_hourly(other, mirror)
+    assert mirror.kept(name) == []
+
+
+@pytest.mark.usefixtures("at_once")
+@pytest.mark.parametrize("sign", ["placed", "unlisted"])
+def test_objects_stay_while_the_groups_of_the_mirror_have_only_half_of_a_move(mirror: Mirror, sign: str) -> None:
+    other, nowhere = mirror.add_group(), Mirror.__new__(Mirror)
+    mirror.write(1, 10)
+    mirror.write(2, 10)
+    check_hourly(mirror)
+    mirror.give(nowhere)
+    getattr(mirror, sign).append("v")
+    check_hourly(mirror, other)
+    assert mirror.kept() == [1, 2]
+    nowhere.give(other)
+    mirror.unlisted.clear()
+    del other.used[1]
+    check_hourly(mirror, other)
+    assert mirror.kept() == [2]
+
+
+@pytest.mark.usefixtures("at_once")
+def test_objects_stay_if_their_volume_moves_between_the_scans_of_two_groups(
+    mirror: Mirror, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = mirror.add_group()
+    mirror.write(1, 10)
+    worker = mirror.worker()
+    worker.once()
+    mirror.give(other)
+    scan = other.slices_in_use
+
+    def scan_after_move(*, copies: bool) -> Iterator[admin_pb2.SlicesInUsePiece]:
+        other.give(mirror)
+        yield from scan(copies=copies)
+        mirror.give(other)
+
+    monkeypatch.setattr(other, "slices_in_use", scan_after_move)
+    with pytest.raises(ClientError, match="volume v was not at rest"):
+        worker.remove_garbage()
+    assert mirror.kept() == [1]
+
+
+@pytest.mark.usefixtures("at_once")
+def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = mirror.add_group("w")
+    other.write(2, 10)
+    check_hourly(other)
+
+    def down() -> None:
+        raise ClientError("no server answers")
+
+    monkeypatch.setattr(other, "own_list", down)
+    check_hourly(mirror)
+    assert mirror.kept("w") == [2]
+
+
+def test_two_groups_need_what_either_needs() -> None:
+    one = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
+    both = one.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
+    kinds = [Kind.LIVE] * 3 + [Kind.QUEUED] + [Kind.WRITING] * 3 + [Kind.LEAKED, Kind.UNKNOWN]
+    assert [both.kind(number) for number in (1, 3, 1 << 20, 2, 15, 30, 51, 45, 60)] == kinds
 
 
 def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,7 +396,7 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
     mirror.store = ""
     assert mirror.worker().once().blocks == 0  # a cluster like any other
     settings = {"store": mirror.own.url, "far_store": mirror.source.url, "block_bytes": BLOCK, "uuid": "u"}
-    volume = SimpleNamespace(id=1, name="v", destroyed=False, settings_json=json.dumps(settings))
+    volume = admin_pb2.Volume(id=1, name="v", settings_json=json.dumps(settings))
     monkeypatch.setattr(mirror, "own_volumes", lambda: [volume])
     assert mirror.worker().once().blocks == 8
     assert mirror.is_whole()
@@ -284,7 +414,7 @@ def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     store = open_store(url)
     with pytest.raises(ClientError, match=r"is the store of a mirror \(m2\)"):
         mirror_store.require_none(store)
-    mirror_store.note_prefixes(store, {"v": "file:///source"})
+    mirror_store.note_prefixes(store, 1, {"v": "file:///source"})
     ownership.write(store, "v", ownership.Owner("c1", "u"))  # the mirror was promoted
     mirror_store.require_none(store)
     with pytest.raises(ClientError, match="the source's data is in"):

@@ -139,6 +139,23 @@ async def test_a_mirror_of_an_idle_source_lacks_nothing():
     assert source.mirrors.lapsed == []
 
 
+async def test_the_idle_time_before_a_change_is_no_lag():
+    source = Source()
+    source.write()
+    await source.hear()
+    source.now_s += HOUR
+    await source.hear()
+    source.now_s += 2
+    source.write()
+    assert [one.lag_ms for one in source.mirrors.described()] == [2000]
+
+
+@pytest.mark.parametrize("covers", [("a",) * (claims.COVERS_MAX + 1), ("a" * 65,), ("\0",)])
+async def test_the_list_of_a_mirrors_volumes_is_bounded(covers):
+    with pytest.raises(FsError):
+        await Source().mirrors.report("m", "h:1", 1, 1, held=claims.Holdings(covers=covers))
+
+
 @pytest.mark.parametrize(
     ("cluster", "where"), [("", "h:1"), ("x" * 65, "h:1"), ("a\n", "h:1"), ("é", "h:1"), ("a", ""), ("a", "h" * 5000)]
 )

@@ -38,6 +38,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.volumes import keep_only
 from keelfs.metaserver.store.layered import LayeredStore
+from keelfs.protos import changelog_pb2
 from keelfs.raft.image.file import ImageHeader
 
 #: Opens a client for a cluster, by its administration addresses, separated by commas.
@@ -60,6 +61,14 @@ class OwnStore(NamedTuple):
     adopt: bool = False
 
 
+class _Plan(NamedTuple):
+    """What all Raft groups of a mirror have in common. The fields are as in keelfs/core/cluster/mirror.py."""
+
+    site: str
+    own: OwnStore | None
+    volumes: tuple[int, ...] = ()
+
+
 def create(
     source: AdminClient,
     data: Path,
@@ -72,47 +81,52 @@ def create(
     """Create the mirror, and return the source's index at which it begins. `chosen`: names of the volumes to mirror; empty =
     all. Raises ClientError; the same call again starts over."""
     node_directory.check_settings(data, made)
-    if further := list(source.each_group().items())[1:]:
-        require_whole(own is not None or bool(chosen))
-        node_directory.begin_restore(data)
-        for group, client in further:
-            place = group_directory.path(data, group)
-            if place.exists():  # from an earlier attempt, whose ID the source knows
-                (place / node_directory.UNFINISHED_NAME).touch()
-            with groups.named(group, [group]):
-                _create(client, place, group_directory.settings(made, group), connect, progress)
-    return _create(source, data, made, connect, progress, own, chosen)
+    clients = source.each_group()
+    _require_one_group(chosen if len(clients) > 1 else ())
+    for group, client in clients.items():
+        with groups.named(group, clients):
+            _require_followable(client)
+    volumes = tuple(sorted(source.volume(name).id for name in chosen))
+    if own is not None:
+        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
+    plan = _Plan(node_directory.begin_restore(data), own, volumes)
+    for group, client in list(clients.items())[1:]:
+        place = group_directory.path(data, group)
+        if place.exists():  # from an earlier attempt, whose ID the source knows
+            (place / node_directory.UNFINISHED_NAME).touch()
+        with groups.named(group, [group]):
+            _create(client, place, group_directory.settings(made, group), connect, progress, plan)
+    return _create(source, data, made, connect, progress, plan)
 
 
-def require_whole(is_special: bool) -> None:
-    """For a source with several Raft groups. `is_special`: the mirror has a store of its own, or only some volumes. Raises
-    ClientError."""
-    if is_special:
-        why = "a mirror of a cluster with several Raft groups has all volumes, and uses the source's store"
-        raise ClientError(f"{why}; --store and --volume are not supported there", exit_code=ExitCode.USAGE)
+def _require_one_group(chosen: Collection[str]) -> None:
+    """Refuse a choice of volumes for a source with several Raft groups. The catalog's entries read the keys of any volume, so
+    such a mirror would compute other results than its source. Raises ClientError."""
+    if chosen:
+        raise ClientError(
+            "a mirror with --volume cannot follow a cluster with several Raft groups. Create a mirror of all volumes; with "
+            "--store and --only, it copies the data of single volumes",
+            exit_code=ExitCode.USAGE,
+        )
 
 
 def add_group(here: AdminClient, data: Path, made: NodeSettings, group: int, connect: Connect, progress: Progress) -> int:
-    """Give a running mirror a Raft group that it lacks. `here`: its first group. Returns the index. Raises ClientError."""
+    """Give a running mirror a Raft group that it lacks, with the store of its first group, `here`. Returns the index. Raises
+    ClientError."""
     standing = here.mirror_status()
     if not standing.mirrors or group == FIRST:
         raise ClientError("--group adds a further Raft group to a running mirror", exit_code=ExitCode.USAGE)
-    require_whole(bool(standing.store or standing.volumes))
+    _require_one_group(standing.volumes)
+    plan = _Plan(standing.site, OwnStore(standing.store, tuple(standing.choice)) if standing.store else None)
     with connect(standing.through or standing.source) as source:
-        place, settings = group_directory.path(data, group), group_directory.settings(made, group)
-        return _create(source.of_group(group), place, settings, connect, progress)
+        _require_followable(client := source.of_group(group))
+        return _create(
+            client, group_directory.path(data, group), group_directory.settings(made, group), connect, progress, plan
+        )
 
 
-def _create(
-    source: AdminClient,
-    data: Path,
-    made: NodeSettings,
-    connect: Connect,
-    progress: Progress,
-    own: OwnStore | None = None,
-    chosen: Collection[str] = (),
-) -> int:
-    """Of one Raft group."""
+def _require_followable(source: AdminClient) -> None:
+    """Raises ClientError."""
     standing = source.mirror_status()
     if standing.halted:
         raise ClientError(
@@ -130,17 +144,29 @@ def _create(
             f"{standing.source}",
             exit_code=ExitCode.USAGE,
         )
-    volumes = tuple(sorted(source.volume(name).id for name in chosen))
-    if own is not None:
-        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
+
+
+def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connect, progress: Progress, plan: _Plan) -> int:
+    """Of one Raft group."""
+    standing, own, volumes = source.mirror_status(), plan.own, plan.volumes
     addresses = [member.admin for member in source.members().members if member.admin]
     cluster = node_directory.begin_restore(data)
     newest = source.changelog_stat()
     with _owner(source, connect) as owner:
         if made.tls is not None:
             node_grant.add(owner, made.name)
-        index = standing.index if standing.mirrors else newest.last
-        owner.report_mirror(cluster, made.told_admin, index, newest.now_ns, NODE + made.name if made.tls is not None else "")
+        report = changelog_pb2.ReportRequest(
+            cluster=cluster,
+            source=made.told_admin,
+            index=standing.index if standing.mirrors else newest.last,
+            now_ns=newest.now_ns,
+            node=NODE + made.name if made.tls is not None else "",
+            site=plan.site,
+            announced=True,
+            in_part=bool(volumes),
+            own_store=own is not None,
+        )
+        owner.report_mirror(report)
 
     def become_mirror(store: LayeredStore, header: ImageHeader) -> None:
         here, found = ",".join(addresses), mirror.find(store)
@@ -149,7 +175,7 @@ def _create(
         else:
             at = mirror.Mirror(header.index, header.digest, machine.last_time(store), header.cluster_id, here)
         keeps = mirror.Store(own.url, at.index, at.now_ns, only=own.only) if own is not None else None
-        store.put(keys.MIRROR, mirror.encode(at._replace(store=keeps, volumes=volumes)))
+        store.put(keys.MIRROR, mirror.encode(at._replace(store=keeps, volumes=volumes, site=plan.site)))
         _write_down(store)
         if volumes:
             for _ in keep_only(store, volumes):

@@ -11,6 +11,7 @@ of an unhealthy cluster may disagree. Rules:
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 - A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
 - Each Raft group is judged by itself, and the cluster has the health of the worst one.
+- A mirror that follows one Raft group and not another is a problem of the other.
 
 `look` asks the nodes of one Raft group, and `look_at_groups` those of all; `judge` decides and is pure.
 """
@@ -118,6 +119,7 @@ class ClusterView:
     stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
     group: int = 0  # 0 in a cluster with one
     catalog_behind_ms: int = 0
+    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()  # that follow this group; without a leader, as last logged
     others: tuple[ClusterView, ...] = ()  # in the first group's view from `look_at_groups`
     listed: tuple[admin_pb2.RaftGroup, ...] = ()  # the same: all groups, with their addresses
     silent_at: tuple[str, ...] = ()  # the addresses of a group without `nodes`
@@ -279,7 +281,8 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
     if asked is None:
         return view
-    return replace(view, stores_lost=tuple(asked.stores_lost), group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
+    view = replace(view, stores_lost=tuple(asked.stores_lost), mirrors=tuple(asked.mirrors))
+    return replace(view, group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
@@ -343,8 +346,31 @@ def judge(view: ClusterView) -> Verdict:
 
 def _judge_groups(groups: Sequence[ClusterView]) -> Verdict:
     worst_first = sorted(((one.group, judge(one)) for one in groups), key=lambda pair: -list(Level).index(pair[1].level))
-    problems = _joined([(number, verdict.problems) for number, verdict in worst_first])
-    return Verdict(worst_first[0][1].level, problems, min(verdict.may_lose for _, verdict in worst_first))
+    problems = _joined([*[(number, verdict.problems) for number, verdict in worst_first], *_of_mirrors(groups)])
+    level = Level.DEGRADED if problems and worst_first[0][1].level is Level.OK else worst_first[0][1].level
+    return Verdict(level, problems, min(verdict.may_lose for _, verdict in worst_first))
+
+
+def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
+    """For each group, the mirrors that lack it: they have never reported to it, or now report only to other groups."""
+
+    def heard(view: ClusterView) -> set[str]:
+        return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= MIRROR_LAG_MAX_MS}
+
+    led = [view for view in groups if view.leader]
+    sites = {one.site: one for view in reversed(led) for one in view.mirrors if not one.announced}
+    alive = {site for view in led for site in heard(view)}
+    for view in led:
+        following = heard(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
+        yield view.group, [_lacks_group(one) for site, one in sorted(sites.items()) if site not in following]
+
+
+def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
+    advice = "a mirror copies a new group by itself when all its nodes run; see `keelfs mirror status` and the logs there"
+    if mirror.in_part:
+        advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
+    text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.source}"
+    return Problem(Kind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
 
 
 def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:

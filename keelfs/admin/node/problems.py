@@ -26,6 +26,7 @@ class Kind(enum.StrEnum):
     LEADER_STALLED = "leader-stalled"
     CATALOG_BEHIND = "catalog-behind"
     MIRROR_BEHIND = "mirror-behind"
+    MIRROR_LACKS_GROUP = "mirror-lacks-group"
 
 
 @dataclass(frozen=True, slots=True)

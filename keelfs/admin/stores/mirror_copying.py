@@ -10,7 +10,9 @@ Rules
  - Objects that the source's store lacks or has damaged cannot be copied. They are counted and delay nothing else. If the
    metadata no longer refer to the slice a moment later, it was removed, and is forgotten.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
-   have seen it until then. Any error ends the removal.
+   have seen it until then. After an error, it stays.
+ - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
+   what they need: volumes move, and a later volume in another group may use the same prefix.
 
 On a promoted mirror whose store was incomplete, the same code copies the rest from the source's former store.
 """
@@ -24,10 +26,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
-from functools import partial
+from functools import cache, partial
 from typing import Final, NamedTuple, TypeVar
 
-from keelfs.admin.stores import mirror_store
+from keelfs.admin.stores import census, mirror_store
 from keelfs.admin.stores.garbage import needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -35,6 +37,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster import chosen
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, sharing
 from keelfs.objects.block import BlockId
@@ -42,10 +45,10 @@ from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
-from keelfs.objects.object_store import ObjectStore, ObjectStoreError, StoreUrlError
+from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError, StoreUrlError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.protos import changelog_pb2
+from keelfs.protos import admin_pb2, changelog_pb2
 
 #: Slices per pass; the next scan finds the rest.
 SLICES_MAX: Final = 500_000
@@ -105,6 +108,13 @@ class Copied(NamedTuple):
     there: int = 0
     lost: tuple[str, ...] = ()
 
+    @staticmethod
+    def joined(parts: Iterable[Copied]) -> Copied:
+        total = Copied()
+        for one in parts:
+            total = Copied(total.blocks + one.blocks, total.bytes + one.bytes, total.there + one.there, total.lost + one.lost)
+        return total
+
 
 class Replacement(ClientError):
     """The mirror now has another store, or is no longer a mirror."""
@@ -139,6 +149,7 @@ class MirrorCopier:
         self._places: dict[int, Place | None] = {}  # None: the volume's data is not copied
         self._store = ""  # the mirror's own
         self._only: tuple[str, ...] = ()  # whose data is copied, in the form of keelfs/core/cluster/chosen.py
+        self._group = FIRST
         self._position = 0
         self._trouble = ""
         self._is_quiet = False
@@ -179,7 +190,7 @@ class MirrorCopier:
     def _look(self, after: int) -> Look:
         """Copy missing slices with higher numbers, the oldest first if there are many."""
         begin = self._client.mirror_arrived(0)
-        self._store, self._only = begin.store, tuple(begin.only)
+        self._store, self._only, self._group = begin.store, tuple(begin.only), begin.group
         self._learn_places()
         inventories = {
             (place.target, prefix): self._inventory(place, prefix)
@@ -232,28 +243,20 @@ class MirrorCopier:
 
     def _learn_places(self) -> None:
         places: dict[int, Place | None] = {0: None}  # files that were not chosen
-        for volume in self._client.own_volumes():
-            settings = VolumeSettings.parse(volume.settings_json)
-            if self._store:
-                source, target = settings.store_url, self._store
-                self._previous[source] = settings.previous_store
-            else:
-                source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
-                target = settings.store_url
-            is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Part.NONE
-            place = Place(source, target, settings.objects(volume.name), settings.block_bytes)
-            places[volume.id] = place if is_copied else None
-        self._places = places
+        self._places = places | {volume.id: self._place_of(volume) for volume in self._client.own_volumes()}
         if self._store:
-            self._insist(self._note_prefixes)
+            self._insist(lambda: mirror_store.note_prefixes(self._open(self._store), self._group, _sources(self._copied())))
 
-    def _note_prefixes(self) -> None:
-        own = self._open(self._store)
-        mirror_store.note_prefixes(own, mirror_store.prefixes(own) | self._sources())
-
-    def _sources(self) -> dict[str, str]:
-        """The source's store that has the objects, by prefix."""
-        return {prefix: place.source for place in self._copied() for _, prefix in place.objects.prefixes()}
+    def _place_of(self, volume: admin_pb2.Volume) -> Place | None:
+        settings = VolumeSettings.parse(volume.settings_json)
+        if self._store:
+            source, target = settings.store_url, self._store
+            self._previous[source] = settings.previous_store
+        else:
+            source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
+            target = settings.store_url
+        is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Part.NONE
+        return Place(source, target, settings.objects(volume.name), settings.block_bytes) if is_copied else None
 
     def _copied(self) -> list[Place]:
         """The places of the volumes whose data is copied."""
@@ -386,8 +389,9 @@ class MirrorCopier:
             try:
                 other.once()
                 self._lost = other._lost
-                other.remove_all_garbage()
-            except ClientError as error:
+                if other._group == FIRST:
+                    other.remove_garbage()
+            except (ClientError, ObjectStoreError) as error:
                 _log.warning("the check of the mirror's store failed; its garbage stays for now", why=str(error))
             finally:
                 self._garbage = other._garbage
@@ -414,36 +418,51 @@ class MirrorCopier:
 
     # --- garbage ---
 
-    def remove_all_garbage(self) -> None:
-        """Remove unused objects below all prefixes of the store. Raises ClientError, ObjectStoreError."""
-        own, sources = self._open(self._store), self._sources()
-        for place in self._copied():
-            self.remove_garbage(place.objects.prefix, place.source)
-        for prefix, source in mirror_store.prefixes(own).items():
-            if prefix not in sources:  # of a volume that was destroyed
-                self.remove_garbage(prefix, source)
-
-    def remove_garbage(self, prefix: str, url: str) -> int:
-        """Remove unused objects below a prefix, and return their number. `url`: the source's store, whose notes may say that
-        another volume needs the objects. Raises ClientError, ObjectStoreError."""
-        source, target = self._open(url), self._open(self._store)
-        _copy_notes(source, target, prefix)
-
-        def metadata() -> garbage.Needed:
-            return needed(self._client.slices_in_use(copies=True))
-
-        found = garbage.find(target, prefix, metadata, YOUNG_S)
+    def remove_garbage(self) -> int:
+        """Remove the objects that no Raft group needs, and return their number. Raises ClientError, ObjectStoreError."""
+        own = self._open(self._store)
+        noted = mirror_store.prefixes(own)  # first, so that the volumes below include all that have these prefixes
+        first, volumes = _needed_by_all(self._client)
+        places = list(filter(None, map(self._place_of, volumes)))
+        destroyed = {prefix: noted[prefix] for prefix in noted.keys() - _sources(places).keys()}
+        leaked: dict[str, list[ObjectInfo]] = {}
+        for prefix, source in [*[(place.objects.prefix, place.source) for place in places], *destroyed.items()]:
+            try:
+                _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
+            except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
+                _log.warning("garbage stays in the mirror's store, because the source's fails", prefix=prefix, why=str(error))
+            else:
+                leaked[prefix] = list(garbage.find(own, prefix, lambda: first, YOUNG_S).leaked)
         now_s = self._clock()
-        before = self._garbage
-        self._garbage = {key: since for key, since in before.items() if not key.startswith(f"{prefix}/")}
-        self._garbage |= {info.key: before.get(info.key, now_s) for info in found.leaked}
-        due = [info for info in found.leaked if self._garbage[info.key] <= now_s - DELAY_S]
+        self._garbage = {info.key: self._garbage.get(info.key, now_s) for found in leaked.values() for info in found}
+        again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
         removed = 0
-        for gone in garbage.remove(target, prefix, due, metadata):
-            removed = gone.objects
+        for prefix, found in leaked.items():
+            if due := [info for info in found if self._garbage[info.key] <= now_s - DELAY_S]:
+                removed += max([gone.objects for gone in garbage.remove(own, prefix, due, again)], default=0)
         if removed:
-            _log.info("garbage was removed from the mirror's store", prefix=prefix, objects=removed)
+            _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
+
+
+def _sources(places: Iterable[Place]) -> dict[str, str]:
+    """The source's store that has the objects, by prefix."""
+    return {prefix: place.source for place in places for _, prefix in place.objects.prefixes()}
+
+
+def _needed_by_all(client: AdminClient) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
+    """The slices and the volumes of all Raft groups. Raises ClientError if a group or a volume may be missing.
+
+    An object comes into the store only after some group has applied the lease of its number. So the highest counter is safe,
+    also for the numbers of a group that is behind."""
+    clients = client.each_group()
+    before = census.take(clients)
+    found = garbage.Needed(SliceSet(), SliceSet(), [], 0)
+    for one in clients.values():
+        found = found.joined(needed(one.slices_in_use(copies=True)))
+    if why := census.unrest(before, after := census.take(clients)):
+        raise ClientError(why)
+    return found, after.volumes
 
 
 def _copy_notes(source: ObjectStore, target: ObjectStore, prefix: str) -> None:

@@ -1,8 +1,9 @@
 """A mirror's own store. Before the mirror uses it, it is tested and checked not to belong to another cluster.
 
 The mirror removes everything from the store that its metadata do not refer to. So the store must belong to this mirror alone,
-which a note at its top records. The note also lists the prefixes that hold data, with the source's store of each: after a
-volume is destroyed at the source, the metadata no longer show which prefixes to clean here.
+which a note at its top records. Further notes list the prefixes that hold data, with the source's store of each: after a
+volume is destroyed at the source, the metadata no longer show which prefixes to clean here. Each Raft group writes a list of
+its own, so that none overwrites what another has added.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
 
 NOTE: Final = "keelfs-mirror"
+_LISTS: Final = "keelfs-mirror.prefixes/"
 
 
 def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
@@ -35,19 +37,19 @@ def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: 
         store.probe()
         if any(store_owner.has_data_in(store, volume, unknown=False) for volume in volumes):
             raise ClientError(f"the source's data is in {url}; omit --store to use the same store", exit_code=ExitCode.USAGE)
-        whose = _read(store)
+        whose = _owner(store)
         if whose is None and not adopt and any(info.key != NOTE for info in store.list("")):
             raise ClientError(
                 f"{url} holds objects that are not a mirror's. Choose another bucket, prefix or directory. If the cluster "
                 "that wrote the objects no longer exists, --adopt uses them"
             )
-        if whose is not None and whose[0] != mirror and not adopt:
+        if whose is not None and whose != mirror and not adopt:
             raise ClientError(
-                f"{url} is the store of another mirror ({whose[0]}). If that mirror no longer exists, --adopt uses its objects"
+                f"{url} is the store of another mirror ({whose}). If that mirror no longer exists, --adopt uses its objects"
             )
         if adopt:
             store_owner.vacate(store, volumes)
-        _write(store, mirror, whose[1] if whose is not None else {})
+        store.put(NOTE, (json.dumps({"mirror": mirror}).encode(),))
 
 
 def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
@@ -70,34 +72,33 @@ def choose(client: AdminClient, only: Iterable[str]) -> tuple[str, ...]:
 def require_none(store: ObjectStore) -> None:
     """Check that the store is not a mirror's own: the mirror would remove all objects that its source does not refer to. After
     a promotion, volumes may use it. Raises ClientError, ObjectStoreError."""
-    found = _read(store)
-    if found is not None and not any(ownership.read(store, prefix) for prefix in found[1]):
-        raise ClientError(f"{store.url} is the store of a mirror ({found[0]}). Choose another bucket, prefix or directory")
+    whose = _owner(store)
+    if whose is not None and not any(ownership.read(store, prefix) for prefix in prefixes(store)):
+        raise ClientError(f"{store.url} is the store of a mirror ({whose}). Choose another bucket, prefix or directory")
 
 
 def prefixes(store: ObjectStore) -> dict[str, str]:
     """The prefixes that contain data, with the source's store of each. Raises ObjectStoreError."""
-    found = _read(store)
-    return found[1] if found is not None else {}
+    return {prefix: url for info in list(store.list(_LISTS)) for prefix, url in (_read(store, info.key) or {}).items()}
 
 
-def note_prefixes(store: ObjectStore, held: Mapping[str, str]) -> None:
-    """Save the prefixes that contain data. Raises ObjectStoreError."""
-    found = _read(store)
-    if found is None or found[1] != held:
-        _write(store, found[0] if found is not None else "", held)
+def note_prefixes(store: ObjectStore, group: int, held: Mapping[str, str]) -> None:
+    """Add prefixes to the list of a Raft group. Raises ObjectStoreError."""
+    before = _read(store, key := f"{_LISTS}{group}") or {}
+    if (after := {**before, **held}) != before:
+        store.put(key, (json.dumps(after).encode(),))
 
 
-def _read(store: ObjectStore) -> tuple[str, dict[str, str]] | None:
-    """The mirror that owns the store, and its prefixes; None if no mirror owns it."""
+def _owner(store: ObjectStore) -> str | None:
+    """The mirror that owns the store; None if no mirror does."""
+    found = _read(store, NOTE)
+    return None if found is None else found.get("mirror", "")
+
+
+def _read(store: ObjectStore, key: str) -> dict[str, str] | None:
     try:
-        found = json.loads(bytes(store.get(NOTE)))
-        return str(found["mirror"]), {str(prefix): str(url) for prefix, url in found["prefixes"].items()}
+        return {str(name): str(value) for name, value in json.loads(bytes(store.get(key))).items()}
     except ObjectMissing:
         return None
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise ObjectStoreError(f"the object {NOTE} of {store.url} cannot be read: {error}", transient=False) from error
-
-
-def _write(store: ObjectStore, mirror: str, held: Mapping[str, str]) -> None:
-    store.put(NOTE, (json.dumps({"mirror": mirror, "prefixes": dict(held)}).encode(),))
+    except (ValueError, AttributeError) as error:
+        raise ObjectStoreError(f"the object {key} of {store.url} cannot be read: {error}", transient=False) from error

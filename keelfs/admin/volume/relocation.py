@@ -52,7 +52,9 @@ def rests_in(client: AdminClient, name: str, group: int) -> bool:
 
 def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
     """A mirror that lacks the target would drop the volume, and the copies of its data."""
-    if (count := len(client.of_volume(name).mirrors())) and len(client.of_group(group).mirrors()) < count:
+    if (sites := {one.site for one in client.of_volume(name).mirrors()}) and sites.difference(
+        one.site for one in client.of_group(group).mirrors()
+    ):
         raise ClientError(
             f"a mirror would lose volume {name}, because it does not follow Raft group {group}; see `keelfs mirror list`. Wait "
             "for the mirror, forget it, or move the volume with --force"

@@ -27,7 +27,7 @@ from keelfs.config.target import server_admin_addresses
 from keelfs.protos import changelog_pb2
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from keelfs.admin.node.node_settings import NodeSettings
     from keelfs.admin_client import AdminClient
@@ -91,6 +91,8 @@ def create(
         with asked_as(made, "", made.told_admin) as here:
             mirroring.add_group(here, data, made, group, partial(asked_as, made, ""), byte_progress)
         return
+    if only and not store:
+        raise ClientError("--only chooses the data for the mirror's own store; give --store", exit_code=ExitCode.USAGE)
     if not replace and not (at.name and at.client and (source or source_admin)):
         raise ClientError("give --source, --name and --listen", exit_code=ExitCode.USAGE)
     made = settings_of(data, at, access, server_admin_addresses(source, source_admin) if source or source_admin else ())
@@ -116,6 +118,7 @@ def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
     """A mirror as JSON (schema in docs/reference/json.md)."""
     found = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
+    del found["choice"]
     return found | {"only": list(reply.only), "volumes": list(reply.volumes)}
 
 
@@ -140,6 +143,14 @@ def _state(reply: changelog_pb2.MirrorStatusReply) -> str:
     return f"{'halted' if reply.halted else 'cannot catch up' if reply.needs_copy else 'waits'}: {reply.trouble}"
 
 
+def _behind(reply: changelog_pb2.MirrorStatusReply) -> str:
+    entries = max(reply.source_index - reply.index, 0)
+    known = f"{entries} log entries, {reply.lag_ms / 1000:g} s"
+    if reply.source_index and not reply.trouble:
+        return known
+    return f"unknown; at least {known}" if entries else "unknown"
+
+
 def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """Show how far a mirror is behind its source. Elsewhere: which cluster owns the data."""
     from keelfs.admin.mirror import mirrored_groups
@@ -158,16 +169,13 @@ def status(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Jso
             if one is found[group]:
                 _show_status(one, [("Raft group", group)] if len(found) > 1 else [])
     if gaps := list(mirrored_groups.gaps(found)):
-        raise ClientError("\n".join([*gaps, "The logs of the nodes say why"]), exit_code=ExitCode.PARTIAL)
+        raise ClientError("\n".join(gaps), exit_code=ExitCode.PARTIAL)
 
 
 def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str, object]]) -> None:
     if not reply.mirrors:
         emit_fields(heading + _owner_fields(reply))
     else:
-        behind = (
-            f"{max(reply.source_index - reply.index, 0)} log entries, {reply.lag_ms / 1000:g} s" if reply.source_index else "?"
-        )
         emit_fields(
             (
                 *heading,
@@ -175,7 +183,7 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
                 *((("through", f"{reply.through}, a mirror of it"),) if reply.through else ()),
                 *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
                 ("index", reply.index),
-                ("behind", behind),
+                ("behind", _behind(reply)),
                 ("heard", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
                 ("state", _state(reply)),
                 *(_data(reply) if reply.store else ()),
@@ -210,16 +218,10 @@ def set_store(
     admin_at: AdminOption = "",
 ) -> None:
     """Set, replace or remove the mirror's own object store."""
-    from keelfs.admin.mirror import mirroring
-    from keelfs.admin.stores import mirror_store
+    from keelfs.admin.mirror import mirrored_groups
 
     with asked(server, admin_at) as client:
-        if not client.mirror_status().mirrors:
-            raise ClientError("this cluster is not a mirror", exit_code=ExitCode.USAGE)
-        if store != "none":
-            mirroring.require_whole(bool(client.groups()))
-            mirror_store.claim(store, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
-        client.set_mirror_store("" if store == "none" else store, mirror_store.choose(client, only or ()))
+        mirrored_groups.set_store(client, "" if store == "none" else store, only or (), adopt=adopt)
     say(
         "data is read from the source's store"
         if store == "none"
@@ -237,31 +239,39 @@ def copy(
     as_json: JsonOption = False,
 ) -> None:
     """Copy missing data to the mirror's own store now. Servers also do this by themselves."""
-    from keelfs.admin.stores.mirror_copying import MirrorCopier
+    from keelfs.admin.mirror import mirrored_groups
+    from keelfs.admin.stores.mirror_copying import Copied, MirrorCopier
     from keelfs.base.rate import Pace
     from keelfs.objects.object_store import store_errors
 
     configure_logs("info" if follow else "warning", settings().log_format, None)
-    with asked(server, admin_at) as client:
-        worker = MirrorCopier(client, pace=Pace(parse_size(rate)), threads=threads, patient=follow, deep=deep)
+    pace = Pace(parse_size(rate))
+
+    def once(client: AdminClient) -> Copied:
+        worker = MirrorCopier(client, pace=pace, threads=threads, patient=follow, deep=deep)
         with store_errors("copying ended early", "Run it again to continue."), closing(worker):
             if follow:
                 os.nice(5)
                 worker.follow(lambda: asked(server, admin_at))
-            done = worker.once()
+            return worker.once()
+
+    with asked(server, admin_at) as client:
+        done, left = (once(client), []) if follow else mirrored_groups.copy(client, once)
     if as_json:
         emit_json(done._asdict())
     else:
         for key in done.lost[:LOST_SHOWN]:
             say(f"missing or damaged in the source's store: {key}")
         say(f"{done.blocks} blocks copied, {size_text(done.bytes)}; {len(done.lost)} missing or damaged")
+    if left:
+        raise ClientError("\n".join(left), exit_code=ExitCode.PARTIAL)
     if done.lost:
         raise typer.Exit(ExitCode.PARTIAL)
 
 
 def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
     """A known mirror as JSON (schema in docs/reference/json.md)."""
-    return {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields}
+    return {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields} | {"covers": list(one.covers)}
 
 
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
@@ -327,6 +337,7 @@ def promote(
         if reply.mirrors and (reply.trouble or force):
             mirrored_groups.check_moves(client, force=force)
         if (reply.mirrors or (reply.replaced_by and force)) and not yes:
+            _say_pending(answers.values())
             confirm(_question(reply, force=force))
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
@@ -356,6 +367,12 @@ def _claim_objects(client: AdminClient, *, force: bool) -> None:
                 say(f"new mounts of volume {volume.name} are read-only until 'keelfs volume claim' succeeds: {error}")
 
 
+def _say_pending(replies: Collection[changelog_pb2.MirrorStatusReply]) -> None:
+    pending, lost = sum(one.pending_bytes for one in replies), sum(one.lost_blocks for one in replies)
+    if pending or lost:
+        say(f"not yet in the mirror's own store: {size_text(pending)} pending, {lost} blocks lost")
+
+
 def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
     if not reply.mirrors:
         return (
@@ -363,8 +380,6 @@ def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
             "was written there since. All mirrors of this cluster must be created again. Continue without the other cluster?"
         )
     behind = max(reply.source_index - reply.index, 0)
-    if reply.pending_bytes or reply.lost_blocks:
-        say(f"not yet in the mirror's own store: {size_text(reply.pending_bytes)} pending, {reply.lost_blocks} blocks lost")
     if reply.trouble or force:
         return (
             f"Changes that the source {reply.source} acknowledged and this mirror has not received will be lost: at least "

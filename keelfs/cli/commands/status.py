@@ -67,7 +67,7 @@ def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
     facts = _fields(reply)
-    del facts["sessions_by_ca"], facts["group"], facts["catalog_behind_ms"]
+    del facts["sessions_by_ca"], facts["group"], facts["catalog_behind_ms"], facts["mirrors"]
     facts["refusals"] = dict(reply.refusals)
     facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
     facts["schedules_overdue"] = list(reply.schedules_overdue)

@@ -1,6 +1,6 @@
 """Claims: which clusters mirror this one, and up to which index each has everything it needs.
 
-    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | addresses of its nodes, text [| 0 | node, text]
+    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
 Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
 (delete_leases.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
@@ -10,9 +10,11 @@ The leader also decides which claims still count, because that depends on a sett
 from __future__ import annotations
 
 import errno
+import json
 import struct
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.access.grant import NAME
@@ -25,7 +27,30 @@ VERSION: Final = 1
 CLAIMS_MAX: Final = 64
 CLUSTER_MAX: Final = 64
 SOURCE_MAX: Final = 4096
+COVERS_MAX: Final = 1000
+#: In `Holdings.covers`.
+ALL: Final = "*"
 _FIXED: Final = struct.Struct(">BQqq")
+
+
+class Holdings(NamedTuple):
+    """What a mirror has of one Raft group. `site` identifies the mirror, and is the same in all its groups. `announced`: it is
+    being created, and its server has not reported yet. `in_part`: it has the metadata of some volumes only. `covers`: the
+    volumes whose data is all in the mirror's own store."""
+
+    site: str = ""
+    announced: bool = False
+    in_part: bool = False
+    own_store: bool = False
+    covers: tuple[str, ...] = ()
+
+
+NOTHING: Final = Holdings()
+
+
+def holdings_in(told: Any) -> Holdings:
+    """Those in an operation or message with the same fields."""
+    return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers))
 
 
 class MirrorClaim(NamedTuple):
@@ -38,10 +63,11 @@ class MirrorClaim(NamedTuple):
     now_ns: int
     heard_ns: int
     node: str = ""  # the identity that has reported this
+    holdings: Holdings = NOTHING
 
 
 def encode(claim: MirrorClaim) -> bytes:
-    text = f"{claim.source}\0{claim.node}" if claim.node else claim.source
+    text = f"{claim.source}\0{claim.node}\0{json.dumps(claim.holdings)}"
     return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + text.encode()
 
 
@@ -51,10 +77,17 @@ def decode(key: bytes, value: bytes) -> MirrorClaim:
         raise CorruptState("the claim of a mirror has an unknown format")
     _, index, now_ns, heard_ns = _FIXED.unpack_from(value)
     try:
-        source, _, node = value[_FIXED.size :].decode().partition("\0")
-        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node)
-    except ValueError as error:
+        source, node, held = value[_FIXED.size :].decode().split("\0")
+        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node, _holdings(held))
+    except (ValueError, TypeError) as error:
         raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
+
+
+@lru_cache(CLAIMS_MAX)  # each report reads all claims
+def _holdings(text: str) -> Holdings:
+    """Raises ValueError, TypeError."""
+    site, announced, in_part, own_store, covers = json.loads(text)
+    return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), tuple(map(str, covers)))
 
 
 def all_claims(txn: ReadTxn) -> Iterator[MirrorClaim]:
@@ -63,7 +96,7 @@ def all_claims(txn: ReadTxn) -> Iterator[MirrorClaim]:
         yield decode(key, value)
 
 
-def check(cluster: str, source: str, node: str = "") -> None:
+def check(cluster: str, source: str, node: str = "", holdings: Holdings = NOTHING) -> None:
     """Check a cluster's id and the addresses of its nodes. Raises FsError if they are invalid."""
     if not 0 < len(cluster) <= CLUSTER_MAX or not cluster.isascii() or not cluster.isprintable():
         raise FsError(errno.EINVAL, f"{cluster[:CLUSTER_MAX]!r} is not a cluster ID")
@@ -71,15 +104,19 @@ def check(cluster: str, source: str, node: str = "") -> None:
         raise FsError(errno.EINVAL, "the addresses of a cluster's nodes are missing or invalid")
     if node and not NAME.fullmatch(node):
         raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")
+    names = (holdings.site, *holdings.covers)
+    if len(holdings.covers) > COVERS_MAX or not all(len(n) <= CLUSTER_MAX and n.isascii() and n.isprintable() for n in names):
+        raise FsError(errno.EINVAL, "the mirror's ID or its list of volumes is invalid")
 
 
 def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     """Record what a mirror has. The index may go back: a mirror that started again needs more."""
-    check(op.cluster, op.source, op.node)
+    check(op.cluster, op.source, op.node, held := holdings_in(op))
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
         raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
-    txn.put(key, encode(MirrorClaim(op.cluster, op.source, op.index, min(op.now_ns, ctx.entry_ns), ctx.entry_ns, op.node)))
+    now_ns = min(op.now_ns, ctx.entry_ns)
+    txn.put(key, encode(MirrorClaim(op.cluster, op.source, op.index, now_ns, ctx.entry_ns, op.node, held)))
     return Result(count=1)
 
 

@@ -1,7 +1,7 @@
 """Mirroring: the state follows another cluster's, record for record. One key of its own stores the progress.
 
     MIRROR    version u8 | index u64 | digest 16 | time of the last record i64 | JSON: {"cluster": ..., "source": ...,
-    "halted": ..., "store": [...], "through": ..., "volumes": [...]}
+    "halted": ..., "store": [...], "through": ..., "volumes": [...], "site": ...}
 
 Rules
  - Only the source's entries change the mirrored keys, with the source's index and time, through the same `apply`. So at source
@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
-from keelfs.core.cluster import chosen, forks, moves, succession
+from keelfs.core.cluster import chosen, claims, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorStore, Result, TurnMirror
@@ -69,7 +69,8 @@ class Store(NamedTuple):
 class Mirror(NamedTuple):
     """`index`, `digest` and `now_ns` are those of the last applied record. `cluster` is the source's id, `source` the addresses
     of its nodes. `halted` is the reason why nothing more is applied; empty = not halted. `through` has the addresses of the
-    mirror that supplies the records; empty = the source itself. `volumes` lists the mirrored volumes; empty = all."""
+    mirror that supplies the records; empty = the source itself. `volumes` lists the mirrored volumes; empty = all. `site`
+    is as in claims.Holdings."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     digest: bytes
@@ -80,6 +81,7 @@ class Mirror(NamedTuple):
     store: Store | None = None  # None: data is read from the source's store
     through: str = ""
     volumes: tuple[int, ...] = ()
+    site: str = ""
 
 
 def encode(mirror: Mirror) -> bytes:
@@ -88,19 +90,21 @@ def encode(mirror: Mirror) -> bytes:
 
 # Each record reads and writes the key, but its text hardly ever changes.
 @lru_cache(4)
-def _text(cluster: str, source: str, halted: str, store: Store | None, through: str, volumes: tuple[int, ...]) -> bytes:
+def _text(
+    cluster: str, source: str, halted: str, store: Store | None, through: str, volumes: tuple[int, ...], site: str
+) -> bytes:
     fields = {"cluster": cluster, "source": source, "halted": halted, "store": store, "through": through, "volumes": volumes}
-    return json.dumps(fields, sort_keys=True).encode()
+    return json.dumps(fields | {"site": site}, sort_keys=True).encode()
 
 
 @lru_cache(4)
-def _fields(text: bytes) -> tuple[str, str, str, Store | None, str, tuple[int, ...]]:
+def _fields(text: bytes) -> tuple[str, str, str, Store | None, str, tuple[int, ...], str]:
     """Raises ValueError, TypeError, KeyError."""
     found = json.loads(text)
     store = found.get("store")
     kept = None if store is None else Store._make([*store[:-1], tuple(store[-1])])
     volumes = tuple(found.get("volumes", ()))
-    return found["cluster"], found["source"], found["halted"], kept, found.get("through", ""), volumes
+    return found["cluster"], found["source"], found["halted"], kept, found.get("through", ""), volumes, found.get("site", "")
 
 
 def decode(value: bytes) -> Mirror:
@@ -129,6 +133,19 @@ def needs(txn: ReadTxn) -> tuple[int, int]:
     if at.store is None or not at.store.whole:  # during the initial copy: data that is no longer referred to is not copied
         return at.index, at.now_ns
     return at.store.index, at.store.now_ns
+
+
+def holdings(txn: ReadTxn, at: Mirror) -> claims.Holdings:
+    """What the mirror has up to the record that `needs` gives. A list of volumes that is too long is cut."""
+    covers: Sequence[str] = ()
+    if at.store is not None and at.store.whole:
+        covers = at.store.only or (claims.ALL,)
+        if at.volumes:
+            records = [(number, txn.get(keys.volume(number))) for number in at.volumes]
+            names = [codec.decode_volume(number, value).name for number, value in records if value is not None]
+            covers = [name for name in names if chosen.of_volume(at.store.only, name) is Part.ALL]
+    whole = [one for one in covers if "/" not in one][: claims.COVERS_MAX]
+    return claims.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
 
 
 def owner_of(txn: ReadTxn, volume: int, own: str) -> str:
@@ -306,7 +323,7 @@ def turn(txn: WriteTxn, op: TurnMirror, apply: Callable[[WriteTxn, Entry], list[
     if at.store is not None:  # its objects stay, under the same numbers
         store = at.store._replace(index=op.entry.index, now_ns=op.entry.now_ns, whole=is_whole(at))
     turned = Mirror(op.entry.index, op.digest, op.entry.now_ns, op.cluster, op.source, store=store, volumes=at.volumes)
-    txn.put(keys.MIRROR, encode(turned))
+    txn.put(keys.MIRROR, encode(turned._replace(site=at.site)))
     return Result(count=1)
 
 
@@ -326,8 +343,9 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
         volume = codec.decode_volume(keys.short_at(key, 1), value)
         before = json.loads(volume.settings_json or "{}").get("store", "")
         part = chosen.of_volume(op.only, volume.name)
-        if before != op.store and part is not Part.NONE and not volume.away:
-            is_whole = op.whole and part is Part.ALL
+        if before != op.store and part is not Part.NONE and (before or not volume.away):
+            # A volume that is between two Raft groups is served later with this record. Neither group has copied its last data.
+            is_whole = op.whole and part is Part.ALL and not volume.away
             moving = {} if is_whole else {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
             settings = _changed(volume.settings_json, store=op.store, **moving)
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

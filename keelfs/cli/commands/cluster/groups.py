@@ -43,7 +43,7 @@ def add(
         groups.await_nodes(client, timeout_s, say, group=number)
         say(f"Raft group {number} takes new volumes")
         if client.mirrors():
-            say("check that each mirror gets the group, with: keelfs mirror status")
+            say("the mirrors copy the group by themselves; `keelfs status` reports a problem until all have it")
 
 
 def set_nodes(
