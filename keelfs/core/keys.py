@@ -132,7 +132,10 @@ TABLE: Final = (
     Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
     Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
     Kind(
-        MIRRORED_BY, "claim of a mirror", "its cluster's id", "index and time up to which it has everything, when heard, where"
+        MIRRORED_BY,
+        "claim of a mirror",
+        "its cluster's id",
+        "index and time up to which it has everything, when heard, where, what it holds",
     ),
     Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),

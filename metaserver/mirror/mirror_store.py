@@ -147,7 +147,7 @@ class Copying:
     def arrived(self, after: int) -> changelog_pb2.ArrivedReply:
         """The slices that are new since the position `after`."""
         at = mirror.find(self._txn)
-        reply = changelog_pb2.ArrivedReply(position=self._next, group=self._config.group)
+        reply = changelog_pb2.ArrivedReply(position=self._next, group=catalog.own_group(self._txn))
         if at is None:
             return reply
         if at.store is not None:

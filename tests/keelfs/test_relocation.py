@@ -48,7 +48,7 @@ def test_a_failed_drain_leaves_the_mark_as_it_was(failing: str, was_marked: bool
 def test_a_move_back_to_the_group_that_a_volume_has_just_left_checks_the_mirrors() -> None:
     client = Mock()
     client.move_volume.side_effect = [status(Phase.ARRIVED, 2, 1), status(Phase.HERE, 2), status(Phase.HERE, 1)]
-    client.of_volume("v").mirrors.return_value = ["one"]
+    client.of_volume("v").mirrors.return_value = [Mock(site="one")]
     client.of_group(1).mirrors.return_value = []
     with pytest.raises(ClientError, match="a mirror would lose volume v"):
         relocation.move(client, "v", 1, print)

@@ -52,9 +52,8 @@ def rests_in(client: AdminClient, name: str, group: int) -> bool:
 
 def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
     """A mirror that lacks the target would drop the volume, and the copies of its data."""
-    if (sites := {one.site for one in client.of_volume(name).mirrors()}) and sites.difference(
-        one.site for one in client.of_group(group).mirrors()
-    ):
+    sites = {one.site for one in client.of_volume(name).mirrors()}
+    if sites and sites - {one.site for one in client.of_group(group).mirrors()}:
         raise ClientError(
             f"a mirror would lose volume {name}, because it does not follow Raft group {group}; see `keelfs mirror list`. Wait "
             "for the mirror, forget it, or move the volume with --force"
