@@ -105,6 +105,7 @@ class RaftNode(Replication):
         self.state_reports = StateReports()
         self._images = images
         self._reads = Reads()
+        self._unconfirmed: _Change | None = None  # the membership change that is not logged yet
         self._change_token: tuple[int, object] | None = None  # the entry of the current membership change, and its token
         self._asked: dict[int, _Asked] = {}  # reads for which a leader was asked
         self._asked_last = rng.getrandbits(48)  # random, so that answers to an earlier process do not match
@@ -151,19 +152,57 @@ class RaftNode(Replication):
             self._not_logged(token, error)
 
     def change(self, change: Callable[[Membership], Membership], token: object, *, force: bool = False) -> None:
-        """Make one of membership.py's changes; ends in `changed` or `rejected`."""
+        """Make one of membership.py's changes; ends in `changed` or `rejected`.
+
+        Unless it is forced, a change of the voters is logged only when their new majority has answered a new round of
+        heartbeats. Older answers do not count: a node may have failed since.
+        """
         if (refusal := self._refusal()) is not None:
             self.events.rejected(token, refusal)
             return
         try:
             self._require_settled()
             after = change(self.members)
-            self._require_safe(after, force=force)
-            index = self._append_own(members.encode(after), MEMBERSHIP)
+            self._require_caught_up(after)
         except ReplicationError as error:
             self._not_logged(token, error)
             return
-        self._change_token = (index, token)
+        if force:
+            self._log_change(after, token)
+            return
+        round_ = 0  # a change of the learners cannot cost the quorum, so any earlier answer will do
+        if after.voters != self.members.voters:
+            self._begin_round()
+            self.batching.hurry()  # the new majority may need followers that the present one does not
+            round_ = self.round
+        self._unconfirmed = _Change(after, token, round_)
+        self._confirm_change()
+
+    def _confirm_change(self) -> None:
+        """Log the waiting change if its majority has answered. Refuse it if too many voters are disconnected or silent."""
+        if self._unconfirmed is None:
+            return
+        after, token, round_ = self._unconfirmed
+        horizon = self._clock() - self.timing.election_max_s
+        alive = {name for name, peer in self.peers.items() if peer.heard_at > horizon and self.is_connected(name)}
+        refusal = self._refusal()
+        try:
+            members.require_quorum(after, frozenset(alive | {self.name}))
+        except Refused as error:
+            refusal = refusal or error
+        answered = {name for name in alive if self.peers[name].round >= round_} | {self.name}
+        if refusal is not None:
+            self._unconfirmed = None
+            self.events.rejected(token, refusal)
+        elif len(answered & after.voters) >= after.quorum:
+            self._unconfirmed = None
+            self._log_change(after, token)
+
+    def _log_change(self, after: Membership, token: object) -> None:
+        try:
+            self._change_token = (self._append_own(members.encode(after), MEMBERSHIP), token)
+        except ReplicationError as error:
+            self._not_logged(token, error)
 
     def _not_logged(self, token: object, error: ReplicationError) -> None:
         self.events.rejected(token, error)
@@ -271,6 +310,7 @@ class RaftNode(Replication):
 
     def begin_flush(self) -> None:
         """The first part of `flush`: send. If the node then `needs_sync`, call `sync`, and `end_flush` in any case."""
+        self._guard(self._confirm_change)
         self._guard(self._begin_flush)
 
     def flush_in(self) -> float:
@@ -302,9 +342,13 @@ class RaftNode(Replication):
         if self.role == LEADER:
             self._count()  # count acknowledgements first, so that this flush announces the new commit index
             if self._reads.wants_round and self.commit_index >= self.noop_index:
-                self.round += 1
-                self._reads.begin(self.round, self.commit_index)
+                self._begin_round()
             self._send_appends()
+
+    def _begin_round(self) -> None:
+        """Start a round of heartbeats, which also serves the waiting reads. An entry of this term must be committed."""
+        self.round += 1
+        self._reads.begin(self.round, self.commit_index)
 
     def _end_flush(self, failure: ReplicationError | None) -> None:
         self._synced(failure)
@@ -382,6 +426,9 @@ class RaftNode(Replication):
 
     def _leadership_lost(self) -> None:
         super()._leadership_lost()
+        if self._unconfirmed is not None:
+            token, self._unconfirmed = self._unconfirmed.token, None
+            self.events.rejected(token, self.not_leader())
         if self._change_token is not None:
             token, self._change_token = self._change_token[1], None
             self.events.rejected(token, OutcomeUnknown("this node no longer leads; the next leader may commit the change"))
@@ -407,11 +454,11 @@ class RaftNode(Replication):
 
     def _require_settled(self) -> None:
         """Thesis 4.1 and its erratum: no change before an entry of this term is committed, and only one at a time."""
-        if self.commit_index < max(self.noop_index, self.members.index):
+        if self._unconfirmed is not None or self.commit_index < max(self.noop_index, self.members.index):
             raise Refused(EAGAIN, "another change of the membership is not committed yet; try again")
 
-    def _require_safe(self, after: Membership, *, force: bool) -> None:
-        """Refuse a change that would cost the quorum, or promote a learner that is too far behind."""
+    def _require_caught_up(self, after: Membership) -> None:
+        """Refuse to promote a learner that is too far behind."""
         for name in after.voters - self.members.voters:
             peer = self.peers.get(name)
             lag = self.raft_log.last_index - (peer.match if peer else 0)
@@ -419,10 +466,6 @@ class RaftNode(Replication):
                 raise Refused(EBUSY, f"node {name!r} lacks {lag} entries; wait until it has caught up")
             if peer is not None and peer.match < self.raft_log.base_index:  # however short the log is, the state may be large
                 raise Refused(EBUSY, f"node {name!r} has not installed its state image yet; wait until it has caught up")
-        if not force:
-            horizon = self._clock() - self.timing.election_max_s
-            heard = {name for name, peer in self.peers.items() if peer.heard_at > horizon and self.is_connected(name)}
-            members.require_quorum(after, frozenset(heard | {self.name}))
 
     def _settle_change(self) -> None:
         if self._change_token is not None and self.commit_index >= self._change_token[0]:
@@ -713,6 +756,14 @@ class RaftNode(Replication):
 
 def _state_wrong(index: int) -> StateWrong:
     return StateWrong(f"a majority has another state than this node at entry {index}")
+
+
+class _Change(NamedTuple):
+    """A membership change that waits for answers to a round of heartbeats."""
+
+    after: Membership
+    token: object
+    round: int
 
 
 class _Asked(NamedTuple):

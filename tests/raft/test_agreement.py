@@ -214,7 +214,7 @@ def test_another_disk_under_the_name_begins_with_a_clean_record() -> None:
     report(lab, "n2", 2, b"another")
     for change in (lambda now: members.remove(now, "n2"), lambda now: members.add(now, member("n2", 999))):
         lab.node.change(change, change)
-        lab.flush()
+        lab.ack("n3")  # it confirms the removal
         lab.ack("n3")
         assert lab.told.answers[change] == 1
     report(lab, "n3", 2, digest(2))

@@ -171,13 +171,14 @@ def test_4_2_1_a_learner_that_lags_is_not_promoted() -> None:
     assert isinstance(lab.told.results["early"], Refused)
     lab.ack("n4", match=lab.raft_log.last_index - 3)
     lab.node.change(promote("n4"), "later")
+    lab.ack("n2", "n4")
     assert "n4" in lab.node.members.voters
 
 
 def test_4_1_the_new_majority_counts_at_once() -> None:
     lab = leading(1, learners="n4")
     lab.node.change(promote("n4"), "change")
-    lab.flush()
+    lab.ack("n2", "n4")  # they confirm it
     lab.ack("n2")
     assert "change" not in lab.told.results  # 2 of 4
     lab.ack("n4")
@@ -197,7 +198,7 @@ def test_a_dead_node_can_be_removed() -> None:
     lab = leading(1)
     lab.node.disconnected("n3")
     lab.node.change(remove("n3"), "change")
-    lab.flush()
+    lab.ack("n2")  # it confirms the change
     lab.ack("n2")
     assert lab.told.answers["change"] == 1
     assert lab.node.members.voters == {"n1", "n2"}
@@ -210,11 +211,47 @@ def test_a_node_that_is_connected_but_silent_is_not_reachable() -> None:
     assert isinstance(lab.told.results["change"], Refused)
 
 
+def test_no_voter_is_removed_right_after_another_has_failed_unnoticed() -> None:
+    lab = leading(1)
+    before = lab.node.round
+    lab.node.change(remove("n2"), "change")
+    lab.ack("n3", round_=before)  # its last answer was still under way
+    lab.pass_time(2.5, lambda: lab.ack("n2"))
+    assert isinstance(lab.told.results.get("change"), Refused)
+    assert (lab.node.role, lab.node.members.voters, lab.told.answers["change"]) == (LEADER, {"n1", "n2", "n3"}, 1)
+
+
+def test_all_voters_are_asked_at_once_to_confirm_a_change() -> None:
+    lab = leading(1)
+    lab.node.change(remove("n2"), "change")
+    lab.flush()
+    assert [lab.last(Append, name).round for name in ("n2", "n3")] == [1, 1]
+
+
+def test_a_change_that_waits_for_its_confirmation_excludes_another() -> None:
+    lab = leading(1)
+    lab.node.change(remove("n2"), "first")
+    lab.node.change(add("n4"), "second")
+    assert isinstance(lab.told.results["second"], Refused)
+
+
+@pytest.mark.parametrize(
+    "end", [lambda lab: lab.receive("n3", Append(9, 0, 0, 0, 0)), lambda lab: lab.node.transfer("n2", "t")]
+)
+def test_an_unconfirmed_change_ends_with_the_leadership(end: Callable[[Lab], object]) -> None:
+    lab = leading(1)
+    lab.node.change(remove("n2"), "change")
+    end(lab)
+    lab.ack("n3")
+    assert isinstance(lab.told.results["change"], NotLeader)
+    assert ("n2" in lab.node.members, lab.told.answers["change"]) == (True, 1)
+
+
 def test_4_2_2_a_leader_that_removes_itself_leads_until_that_is_committed() -> None:
     lab = Lab(1)
     term = lab.lead()
     lab.node.change(remove("n1"), "change")
-    lab.flush()
+    lab.ack("n2", "n3")  # they confirm it
     assert lab.node.role == LEADER
     lab.ack("n2")
     assert lab.node.role == LEADER  # itself does not count: n2 and n3 are both needed
@@ -233,7 +270,7 @@ def seats_without(name: str, lab: Lab) -> Membership:
 def test_who_was_removed_is_not_counted_any_more() -> None:
     lab = leading(1)
     lab.node.change(remove("n3"), "change")
-    lab.flush()
+    lab.ack("n2")  # it confirms the change
     lab.ack("n3")
     assert "change" not in lab.told.results
     assert "n3" not in lab.node.peers

@@ -38,7 +38,7 @@ class Cluster:
         self.network = Network(world)
         self.setting = Setting(world, self.network, self.laws, tuning or Tuning(), node_class, **classes)
         self.client_loss = 0.0
-        self.disk_lost_at: float | None = None
+        self.has_lost_disk = False
         self.clients: list[Client] = []
         self.asked: list[Call] = []  # besides what clients did
         self.admin = Admin(self)

@@ -9,10 +9,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from errno import EAGAIN
 
 from keelfs.raft import membership as members
-from keelfs.raft.errors import Refused
 from tests.raft.faulty_disk import Fault
 from tests.sim.cluster import Cluster
 from tests.sim.network import Weather
@@ -216,13 +214,15 @@ def _watch(cluster: Cluster, seat: Seat, seconds: float, looks: int = 10) -> Non
 def _dispensable(cluster: Cluster, rng: random.Random) -> Seat | None:
     """A voter that the cluster can do without, once per run."""
     leader = cluster.leader()
-    if leader is None or cluster.disk_lost_at is not None:
+    if leader is None or cluster.has_lost_disk:
         return None
     voters = leader.raft_log.membership.voters
+    if (change := leader.node._unconfirmed) is not None:
+        voters &= change.after.voters  # a voter may have confirmed this change already, and cannot take that back
     able = [name for name in sorted(voters) if name != leader.name and cluster.seats[name].fresh]
     if len(voters) < 3 or not able:
         return None
-    cluster.disk_lost_at = cluster.world.now
+    cluster.has_lost_disk = True
     return cluster.seats[rng.choice(able)]
 
 
@@ -267,19 +267,7 @@ def _change_members(cluster: Cluster, rng: random.Random, seconds: float) -> Non
         cluster.admin.change(lambda m: members.add(m, member))
     elif len(now.voters) > 2:
         name = rng.choice(sorted(now.voters))
-
-        def remove(present: members.Membership) -> members.Membership:  # a leader that is stopped calls this later
-            if _hides_a_lost_disk(cluster, leader.node.timing.election_max_s):
-                raise Refused(EAGAIN, "the simulator withdraws the removal")
-            return members.remove(present, name)
-
-        cluster.admin.change(remove, then=lambda answer: _gone(cluster, name, answer))
-
-
-def _hides_a_lost_disk(cluster: Cluster, notice_s: float) -> bool:
-    """Whether the leader may not know yet that a disk is lost. It would then remove another of three voters, and leave a
-    cluster that has lost half of its disks. Later it has to refuse that."""
-    return cluster.disk_lost_at is not None and cluster.world.now <= cluster.disk_lost_at + notice_s
+        cluster.admin.change(lambda m: members.remove(m, name), then=lambda answer: _gone(cluster, name, answer))
 
 
 def _gone(cluster: Cluster, name: str, answer: Answer) -> None:
