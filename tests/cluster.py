@@ -49,7 +49,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
 from tests.waiting import DEADLINE_S, wait_for
-from tests.zygote import zygote
+from tests.zygote import COMMAND_S, zygote
 
 VOLUME: Final = "test"
 #: Of volumes whose test chooses none. KEELFS_TEST_MODE is `leases`, `dirsync` or `sync` (docs/internals/testing.md).
@@ -62,10 +62,15 @@ SUITE_SETTINGS: Final = {
 
 
 def keelfs(
-    *arguments: object, check: bool = True, env: Mapping[str, str] | None = None, network: str = "", said: str = ""
+    *arguments: object,
+    check: bool = True,
+    env: Mapping[str, str] | None = None,
+    network: str = "",
+    said: str = "",
+    within_s: float = COMMAND_S,
 ) -> subprocess.CompletedProcess[str]:
     """Run the command as a user would. `network`: the file of a network namespace. `said`: on standard input."""
-    done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said)
+    done = zygote().run([str(word) for word in arguments], os.environ if env is None else env, network, said, within_s=within_s)
     assert not check or done.returncode == 0, f"{arguments}: exit {done.returncode}\n{done.stdout}{done.stderr}"
     return done
 
@@ -275,9 +280,9 @@ class Cluster:
 
     # -- questions -------------------------------------------------------------------------------------------------------------
 
-    def keelfs(self, *arguments: object, check: bool = True) -> subprocess.CompletedProcess[str]:
+    def keelfs(self, *arguments: object, check: bool = True, within_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
         """The command, with what it needs to reach the servers and the store."""
-        return keelfs(*arguments, check=check, env=self.env, network=self.client_network)
+        return keelfs(*arguments, check=check, env=self.env, network=self.client_network, within_s=within_s)
 
     def status(self) -> dict[str, Any]:
         """What `keelfs status --json` says."""

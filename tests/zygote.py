@@ -34,7 +34,7 @@ from typing import IO, Any, Final, NoReturn
 from tests import zygote_command
 from tests.zygote_command import OWN_NAMESPACES, SOCKET, send
 
-COMMAND_S: Final = 1200.0
+COMMAND_S: Final = 600.0
 #: With this variable, `-d` and `keelfs up` start the installed program. Otherwise the helper forks that too.
 REAL: Final = "KEELFS_TEST_REAL_CHILDREN"
 _REQUEST_BYTES: Final = 128 << 10
@@ -140,14 +140,20 @@ class Zygote:
         return Child(arguments, reports)
 
     def run(
-        self, arguments: Sequence[str], env: Mapping[str, str], network: str, said: str, patch: str = ""
+        self,
+        arguments: Sequence[str],
+        env: Mapping[str, str],
+        network: str,
+        said: str,
+        patch: str = "",
+        within_s: float = COMMAND_S,
     ) -> subprocess.CompletedProcess[str]:
         """`keelfs ARGUMENTS` to its end, with `said` on standard input."""
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
             stdin.write(said.encode())
             stdin.seek(0)
             streams = [file.fileno() for file in (stdin, out, err)]
-            code = self.start(arguments, env, network, streams, patch=patch).wait(COMMAND_S)
+            code = self.start(arguments, env, network, streams, patch=patch).wait(within_s)
             texts = []
             for file in (out, err):
                 file.seek(0)

@@ -24,6 +24,8 @@ from tests.waiting import let_pass, wait_for
 pytestmark = [pytest.mark.soak, pytest.mark.fuse, pytest.mark.timeout(3600)]
 
 FILES_EACH = 5000
+#: The move of a million files has taken 18 minutes on two busy cores.
+LARGE_MOVE_S = 1200.0
 
 
 @contextmanager
@@ -103,7 +105,7 @@ def test_a_large_volume_moves_under_writes_with_a_short_pause(home: Path) -> Non
 
         began_s = time.monotonic()
         with (other / "d0000000/f0000001").open("r+b") as probed, repeating(probe, write) as took_s:
-            move(cluster, 2)
+            move(cluster, 2, LARGE_MOVE_S)
         longest = [round(one, 2) for one in sorted(took_s)[-5:]]
         print(f"moved in {time.monotonic() - began_s:.0f} s, with {echo.count} writes; the longest probes took {longest} s")
         for count in range(1, echo.count + 1):

@@ -25,6 +25,7 @@ from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
 from tests.cluster import VOLUME, Cluster
 from tests.waiting import let_pass, wait_for
+from tests.zygote import COMMAND_S
 
 pytestmark = pytest.mark.fuse
 
@@ -36,8 +37,10 @@ GIT = (
 )
 
 
-def move(cluster: Cluster, group: int) -> None:
-    assert f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group).stderr
+def move(cluster: Cluster, group: int, within_s: float = COMMAND_S) -> None:
+    assert (
+        f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group, within_s=within_s).stderr
+    )
     with cluster.admin() as client:
         assert client.volume(VOLUME).group == group
 
