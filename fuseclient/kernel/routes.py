@@ -167,7 +167,7 @@ def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
         return _lookup_after_drop(port, ino, r, caller)
     found = port.operations.names.lookup(ino, r.name, caller)
     if found is None or (isinstance(found, Attr) and port.dentries.place_elsewhere(found.ino, ino) is None):
-        return found
+        return found  # a cached answer needs no task
     return _await_lookup(port, ino, r, caller, found)
 
 
@@ -181,7 +181,7 @@ async def _await_lookup(
 ) -> Attr | None:
     """Finish a lookup. If it finds a directory that the kernel has in another parent, drop that name first (dentries.py)."""
     known = port.dentries.get(ino, r.name)
-    # The inode that had this name before the request. If it is elsewhere afterwards, that place is newer than the answer.
+    # The inode last seen or put here. If it is elsewhere after a request, that place is newer than the answer, and must stay.
     here = known[0] if known is not None and port.dentries.place_elsewhere(known[0], ino) is None else None
     attr = await result_of(found)
     while attr is not None and attr.ino != here and r.name not in _NO_NAMES:
@@ -597,13 +597,22 @@ def _listing(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[D
     return replies.body(unique, replies.directory(items, r.size))
 
 
+def _left_to_lookups(port: Port, parent: int, items: Sequence[DirItem]) -> set[int]:
+    """The inodes whose attributes a listing must leave out. A program that needs them causes a lookup, which can wait until old
+    pages are dropped, makes the kernel drop old ACLs, and moves a directory's name. A listing may silently fail to move it."""
+    drops_pages, doubts_acls, notifier = port.pages.busy, port.doubts_acls, port.notifier
+    return {
+        item.ino
+        for item in items
+        if (drops_pages and notifier.is_dropping(item.ino))
+        or (doubts_acls and item.attr and notifier.has_old_acls(item.ino))
+        or (item.type == DIRECTORY_TYPE and port.dentries.place_elsewhere(item.ino, parent))
+    }
+
+
 def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
-    if port.pages.busy:  # leave out attributes that must wait: a program that needs them causes a lookup
-        items = [item._replace(attr=None) if port.notifier.is_dropping(item.ino) else item for item in items]
-    if port.doubts_acls:
-        items = [item._replace(attr=None) if item.attr and port.notifier.has_old_acls(item.ino) else item for item in items]
-    elsewhere = port.dentries.place_elsewhere  # the kernel may silently fail to move such a name, so leave that to a lookup
-    items = [item._replace(attr=None) if item.type == DIRECTORY_TYPE and elsewhere(item.ino, ino) else item for item in items]
+    if left_out := _left_to_lookups(port, ino, items):
+        items = [item._replace(attr=None) if item.ino in left_out else item for item in items]
     chosen = port.replies_in(ino)
     listing = chosen.directory_plus(items, r.size)
     port.nodes.add_all([attr.ino for _, attr in listing.referenced])
