@@ -17,6 +17,7 @@ from keelfs.core import entry as e
 from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import Limits
 from keelfs.core.ops import receive_volume, sweep
 from keelfs.core.ops.leave_volume import Leave
@@ -406,6 +407,13 @@ async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> Non
     for op in steps(plan(target.txn).changes):
         assert not target.serve(op).errno
     assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno
+
+
+def test_a_record_with_a_key_that_is_too_long_is_damaged() -> None:
+    longest = moves.Move(dropped="00" * moves.KEY_BYTES_MAX)
+    assert moves.decode(moves.encode(longest)) == longest
+    with pytest.raises(CorruptState, match="too long"):
+        moves.decode(moves.encode(replace(longest, dropped=longest.dropped + "00")))
 
 
 async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() -> None:
