@@ -85,7 +85,7 @@ dist: setup-dev  ## the sdist, and the wheel built from it, in dist/
 
 # `make kubernetes` runs the rest of the long tests.
 SOAK = .ci/test --ignore=tests/kubernetes --hypothesis-profile=patient --shard=$(or $(SHARD),1/1) $(if $(RECORD),--record-seconds)
-soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/40 runs one part, of at most 20 minutes
+soak: setup-dev setup-soak ## long runs: more rounds, steps and pairs; SHARD=I/40 runs one part, of about 20 minutes
 	$(SOAK) -m "soak and not alone" --numprocesses=3
 	$(SOAK) -m "soak and alone" --numprocesses=0 || [ $$? = 5 ] # 5: the shard has no such test
 
