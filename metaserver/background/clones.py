@@ -47,7 +47,7 @@ from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 _log = get_logger(__name__)
 
 CLONES_MAX: Final = 4
-#: Limits of one step, which blocks other operations for a few milliseconds. Larger ones speed a clone up, but delay others.
+#: Limits of one step, which blocks other operations for a few milliseconds. Larger steps make a clone faster, and others slower.
 STEP_PIECES: Final = 8
 STEP_BYTES: Final = 256 << 10
 #: A file may leave its directory just before that gets its snapshot.
