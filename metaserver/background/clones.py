@@ -47,8 +47,8 @@ from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 _log = get_logger(__name__)
 
 CLONES_MAX: Final = 4
-#: Limits of one step, which blocks other operations for a few milliseconds. Larger steps make a clone faster, and others slower.
-STEP_PIECES: Final = 8
+#: Limits of one step, which blocks other operations for a few milliseconds.
+STEP_PIECES: Final = 32
 STEP_BYTES: Final = 256 << 10
 #: A file may leave its directory just before that gets its snapshot.
 _ATTEMPTS: Final = 3
