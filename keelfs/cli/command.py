@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from dataclasses import fields, is_dataclass
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Final, Protocol, TypeVar, get_type_hints
 
 import typer
@@ -32,7 +33,8 @@ class SettingOptions(Protocol):
 
 
 class Command(TyperCommand):
-    """A command with groups of options. `usage_code` is its exit code for a wrong command line."""
+    """A command with groups of options. `usage_code` is its exit code for a wrong command line. A parameter `data` is a
+    node's data directory, which stays usable for its owner if root runs the command."""
 
     setting_options: ClassVar[tuple[type[SettingOptions], ...]] = ()
     usage_code: ClassVar[int] = ExitCode.USAGE
@@ -63,7 +65,12 @@ class Command(TyperCommand):
 
             override({name: value for kind in self.setting_options for name, value in taken(kind).overrides().items()})
         ctx.params.update({name: taken(kind) for name, kind in self._groups.items()})
-        return super().invoke(ctx)
+        if not ctx.params.get("data"):
+            return super().invoke(ctx)
+        from keelfs.cli.data_owner import kept_for_owner
+
+        with kept_for_owner(Path(ctx.params["data"])):
+            return super().invoke(ctx)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         return ["[OPTIONS]", *metavars.usage(self)]

@@ -1,0 +1,61 @@
+"""Root runs a command on the data directory of a service user."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from keelfs.cli.data_owner import kept_for_owner
+from keelfs.cli.main import make_app
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+USER, GROUP = 4321, 4322
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    (made := tmp_path / "service").mkdir()
+    os.chown(made, USER, GROUP)
+    return made
+
+
+def owners(directory: Path) -> set[tuple[int, int]]:
+    return {(one.lstat().st_uid, one.lstat().st_gid) for one in (directory, *directory.rglob("*"))}
+
+
+def test_offline_commands_leave_nothing_that_belongs_to_root(home: Path) -> None:
+    for command in (
+        "cluster init --name n1 --listen 127.0.0.1:7420 --insecure",
+        "cluster waive 9",
+        "cluster recover --yes-i-accept-data-loss",
+    ):
+        words = [*command.split(), "--data", str(home / "n1")]
+        make_app(words)(words, standalone_mode=False)
+        assert owners(home) == {(USER, GROUP)}, command
+
+
+def test_that_holds_if_the_command_fails_or_replaces_the_directory(home: Path) -> None:
+    def replace_and_fail() -> None:
+        with kept_for_owner(home):
+            home.rename(home.with_name("old"))
+            (home / "state").mkdir(parents=True)
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        replace_and_fail()
+    assert owners(home) == {(USER, GROUP)}
+
+
+def test_the_owner_gets_no_older_file_and_nothing_through_links(home: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (secrets := home.with_name("secrets")).mkdir()
+    for file in (secrets / "one", secrets / "two", home / "older"):
+        file.touch()
+    with kept_for_owner(home):
+        (home / "directory").symlink_to(secrets)
+        (home / "file").symlink_to(secrets / "one")
+        (home / "name").hardlink_to(secrets / "two")
+    assert owners(secrets) == owners(home / "older") == {(0, 0)}
+    assert f"chown -R {USER}:{GROUP} {home}" in capsys.readouterr().err
