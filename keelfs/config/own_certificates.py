@@ -17,7 +17,6 @@ import fcntl
 import json
 import os
 import re
-import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -38,7 +37,6 @@ _HOSTS: Final = ("127.0.0.1", "localhost", "::1")
 _NOTE_BYTES_MAX: Final = 16 << 10
 #: Each port that a server ever had leaves a note. Reading thousands would delay every start, and a stale one does no harm.
 _NOTES_CHECKED_MAX: Final = 64
-_RENEWED_BEFORE_S: Final = 90 * 86400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +58,9 @@ def authority() -> Path:
 
 
 def of_node(name: str, cluster: Iterable[str] = ()) -> TlsFiles:
-    """The certificate files for a node called `name` on this machine. Missing files are created, and those that expire within
-    90 days replaced. `cluster`: the addresses of the servers that the node joins or mirrors, if any. Raises ClientError."""
-    from keelfs.tls.certificates import CertificateError, make_missing
+    """The certificate files for a node called `name` on this machine. Missing files are created, and those that are due are
+    renewed. `cluster`: the addresses of the servers that the node joins or mirrors, if any. Raises ClientError."""
+    from keelfs.tls.certificates import CertificateError, extend_if_due, make_missing
     from keelfs.tls.contexts import TlsFiles
 
     # A cluster of `keelfs up` has an authority of its own, and trusts no other.
@@ -72,20 +70,12 @@ def of_node(name: str, cluster: Iterable[str] = ()) -> TlsFiles:
         with _locked():
             make_missing(directory, CLIENT, [name], _HOSTS)
             for leaf in (CLIENT, name):
-                _renew_expiring(directory / f"{leaf}.crt")
+                extend_if_due(directory / f"{leaf}.crt")
     except CertificateError as error:
         raise ClientError(f"cannot create a certificate for this server: {error}") from error
     except OSError as error:
         raise ClientError(f"cannot create a certificate for this server: {error.filename}: {error.strerror}") from error
     return TlsFiles.of(directory, name)
-
-
-def _renew_expiring(path: Path) -> None:
-    from keelfs.tls.certificates import describe, renew
-
-    found = describe(path)  # one that begins in the future was made while the clock was ahead
-    if not found.not_before.timestamp() <= time.time() <= found.not_after.timestamp() - _RENEWED_BEFORE_S:
-        renew(path)
 
 
 def own_note() -> Note:

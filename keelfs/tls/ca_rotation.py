@@ -5,6 +5,8 @@
     reissue    old, new     new       -             old           new
     drop_ca    new          new       -             -             new
 
+No step needs the old CA's key, so they also replace a CA whose key is lost.
+
 Each file changes atomically, and a step that was interrupted is completed by repeating it. Other CAs in ca.crt, such as that of
 a mirror, stay. All functions raise CertificateError.
 """
@@ -30,11 +32,12 @@ _NEW_KEY: Final = f"{CA_NAME}.new.key"
 _OLD: Final = f"{CA_NAME}.old.pem"
 
 
-def add_ca(directory: Path, *, days: int = certificates.CA_DAYS) -> str:
+def add_ca(directory: Path, *, days: int = certificates.CA_DAYS, is_key_lost: bool = False) -> str:
     """Add a new CA to ca.crt, and return its name. The old one still signs, because nobody trusts the new one yet."""
     with _locked(directory):
-        signer, trusted = load_ca(directory)[0], load_certificates(directory / _TRUSTED)
-        old = _old(directory)
+        is_key_lost = is_key_lost and not os.path.lexists(directory / f"{CA_NAME}.key")
+        signer, trusted = _issuer(directory) if is_key_lost else load_ca(directory)[0], load_certificates(directory / _TRUSTED)
+        old = None if is_key_lost else _old(directory)
         if old is None:
             _write(directory / _OLD, [signer])
         elif old != signer:
@@ -72,6 +75,17 @@ def drop_ca(directory: Path) -> str | None:
             _write(directory / _TRUSTED, [one for one in load_certificates(directory / _TRUSTED) if one != old])
         (directory / _OLD).unlink(missing_ok=True)
         return common_name(old.subject) if old is not None else None
+
+
+def _issuer(directory: Path) -> Certificate:
+    """The CA that has signed the directory's certificates. ca.crt may also have that of a mirror."""
+    found = [one for one in load_certificates(directory / _TRUSTED) if _issued(directory, one)]
+    if len(found) != 1:
+        raise CertificateError(
+            f"{directory}: {len(found) or 'no'} CAs in ca.crt have signed certificates here. Put the NAME.crt of each node and "
+            "client of the lost CA here, and no others; their keys are not needed"
+        )
+    return found[0]
 
 
 def _old(directory: Path) -> Certificate | None:

@@ -5,13 +5,16 @@ from __future__ import annotations
 import time
 from typing import Final
 
-WARN_BEFORE_S: Final = 7 * 86400
+#: Replacing a CA touches every machine, and may have to wait for a maintenance window.
+WARN_BEFORE_S: Final = 90 * 86400
+#: From then on, a node's certificate makes the cluster unhealthy. Grants, which are often short, warn only this early.
+URGENT_BEFORE_S: Final = 7 * 86400
 REMIND_S: Final = 6 * 3600
 ADVICE: Final = "renew it with `keelfs cluster certs renew`, or replace the CA with `keelfs cluster certs add-ca`"
 
 
-def is_near(expires_s: int, now_s: float) -> bool:
-    return 0 < expires_s <= now_s + WARN_BEFORE_S
+def is_near(expires_s: int, now_s: float, before_s: int = WARN_BEFORE_S) -> bool:
+    return 0 < expires_s <= now_s + before_s
 
 
 def date(expires_s: int) -> str:
@@ -21,14 +24,15 @@ def date(expires_s: int) -> str:
 class Reminder:
     """Limits the rate of the warning in a log."""
 
-    def __init__(self, what: str = "the certificate or its CA", advice: str = ADVICE) -> None:
+    def __init__(self, what: str = "the certificate or its CA", advice: str = ADVICE, before_s: int = WARN_BEFORE_S) -> None:
         self._what = what
         self._advice = advice
+        self._before_s = before_s
         self._next_s = 0.0
 
     def due(self, expires_s: int, now_s: float) -> str:
         """The warning to log now, if any."""
-        if not is_near(expires_s, now_s) or now_s < self._next_s:
+        if not is_near(expires_s, now_s, self._before_s) or now_s < self._next_s:
             return ""
         self._next_s = now_s + REMIND_S
         return f"{self._what} expires on {date(expires_s)}; {self._advice}"

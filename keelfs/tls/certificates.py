@@ -131,27 +131,52 @@ def make_client(directory: Path, name: str, *, days: int = LEAF_DAYS, clock: Cal
     return _make_leaf(directory, name, CLIENT_URI, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days, clock)
 
 
-def renew(path: Path, *, days: int = LEAF_DAYS, clock: Callable[[], float] = time.time) -> Path:
+def renew(path: Path, *, hosts: Sequence[str] = (), days: int = LEAF_DAYS, clock: Callable[[], float] = time.time) -> Path:
     """Replace a node's or client's certificate and key, for the same name and addresses, signed by the CA in the same
-    directory. Running processes read the files again. Raises CertificateError."""
+    directory. A node's also gets `hosts`. Running processes read the files again. Raises CertificateError."""
     old, directory = describe(path), path.parent
     if old.kind not in ("node", "client"):
         raise CertificateError(
             f"{path}: it is not the certificate of a node or client; replace a CA with: keelfs cluster certs add-ca"
         )
+    if hosts and old.kind != "node":
+        raise CertificateError(f"{path}: it is a client's certificate, and only those of nodes name hosts")
     load_ca(directory)  # its errors name the user's directory, not the temporary one
     with tempfile.TemporaryDirectory(prefix=".renewed-", dir=directory) as made:
         draft = Path(made)
         for name in (f"{CA_NAME}.crt", f"{CA_NAME}.key"):
             (draft / name).symlink_to(f"../{name}")
         if old.kind == "node":
-            make_node(draft, old.name, old.hosts, days=days, clock=clock)
+            make_node(draft, old.name, list(dict.fromkeys((*old.hosts, *hosts))), days=days, clock=clock)
         else:
             make_client(draft, old.name, days=days, clock=clock)
         os.replace(draft / f"{old.name}.key", path.with_suffix(".key"))
         os.replace(draft / f"{old.name}.crt", path)
     sync_directory(directory)
     return path
+
+
+def extend_if_due(path: Path, *, clock: Callable[[], float] = time.time) -> bool:
+    """Sign a certificate again if less than a third of its time is left, and the key of its CA is in the same directory.
+    Returns whether it did. Its key, names and lifetime stay. So only one file changes, and no crash or second caller can leave
+    a certificate without its key. Raises CertificateError."""
+    if not os.access(path.with_name(f"{CA_NAME}.key"), os.R_OK):
+        return False
+    old, *chain = load_certificates(path)
+    begin_s, end_s, now_s = old.not_valid_before_utc.timestamp(), old.not_valid_after_utc.timestamp(), clock()
+    lifetime = old.not_valid_after_utc - old.not_valid_before_utc - BACKDATED
+    has_begun = begin_s <= now_s  # not if it was made while the clock was ahead
+    if has_begun and end_s - now_s > lifetime.total_seconds() / 3:
+        return False
+    (ca, ca_key), key = load_ca(path.parent), old.public_key()
+    is_last = has_begun and old.not_valid_after_utc >= ca.not_valid_after_utc
+    if is_last or chain or not issued_by(old, (ca,)) or not isinstance(key, ec.EllipticCurvePublicKey):
+        return False
+    builder = _builder(old.subject, ca.subject, key, max(lifetime.days, 1), clock, not_later=ca.not_valid_after_utc)
+    for one in old.extensions:
+        builder = builder.add_extension(one.value, one.critical)
+    write_file(path, builder.sign(ca_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM), 0o644, replace=True)
+    return True
 
 
 def make_all(
@@ -371,7 +396,10 @@ def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateK
     if not path.exists():
         raise CertificateError(f"{path}: there is no CA; make one with: keelfs cluster certs init {directory}")
     if not key_path.exists():
-        raise CertificateError(f"{key_path}: the CA's key is not here; run this command in the directory where it is kept")
+        raise CertificateError(
+            f"{key_path}: the CA's key is not here; run this command in the directory where it is kept. If it is lost, replace "
+            f"the CA with: keelfs cluster certs add-ca --key-lost {directory}"
+        )
     key = load_key(key_path)
     certificate = certificate_of(key, path)
     if certificate is None:

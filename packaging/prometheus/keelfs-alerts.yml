@@ -233,11 +233,11 @@ groups:
         expr: |
           min by (cluster) (
             last_over_time({__name__=~"keelfs_(session_)?certificate_expiry_timestamp_seconds"}[2m])
-          ) - time() < 7 * 86400
+          ) - time() < 90 * 86400
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of cluster {{ $labels.cluster }} or of one of its mounts expires within a week."
+          summary: "A certificate of cluster {{ $labels.cluster }} or of one of its mounts expires within 90 days."
           runbook: docs/operations/runbook/certificate-expiring.md
 
       - alert: KeelFSClockJumped

@@ -107,7 +107,9 @@ def exchanging(here: Path, there: Path) -> Iterator[None]:
 
 def replace_the_ca(cluster: Cluster, ca: Path, writer: SteadyWriter) -> None:
     certs = cluster.plan.certs
-    cluster.keelfs("cluster", "certs", "add-ca", ca)
+    for key in ca.glob("*.key"):  # the harder case: only the public files are left
+        key.unlink()
+    cluster.keelfs("cluster", "certs", "add-ca", "--key-lost", ca)
     copy(ca, certs, "ca.crt")
     stolen = shutil.copytree(certs, cluster.home / "stolen")
     assert [one["trusted_by"] for one in health(cluster)["cas"][:2]] == [list(cluster.nodes)] * 2

@@ -7,6 +7,7 @@ import json
 import os
 import stat
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
@@ -67,7 +68,7 @@ def test_a_second_start_keeps_the_files_and_renews_expiring_certificates(home: P
     before = certificate.read_bytes()
     own_certificates.of_node("server")
     assert certificate.read_bytes() == before
-    certificates.renew(certificate, days=30)
+    certificates.renew(certificate, clock=lambda: time.time() - (certificates.LEAF_DAYS - 30) * 86400)
     expiring = certificate.read_bytes()
     own_certificates.of_node("server")
     assert certificate.read_bytes() != expiring

@@ -103,3 +103,25 @@ async def test_a_node_of_the_dropped_ca_is_disconnected_and_the_others_reconnect
     reissue(ours)
     drop_ca(ours)
     await until(lambda: thief.is_connected() and a.is_connected("n3") and b.is_connected("n1"))
+
+
+def test_a_ca_whose_key_is_lost_is_replaced_from_public_files_and_each_step_accepts_the_one_before(tmp_path: Path) -> None:
+    other, lost, found = make_ca(tmp_path / "other"), tmp_path / "lost", tmp_path / "found"
+    certificates(lost, "n1")
+    found.mkdir()
+    (found / "ca.crt").write_bytes(other.read_bytes() + (lost / "ca.crt").read_bytes())
+    with pytest.raises(CertificateError, match="add-ca --key-lost"):
+        add_ca(found)
+    with pytest.raises(CertificateError, match=r"Put the NAME\.crt of each node"):
+        add_ca(found, is_key_lost=True)
+    for name in ("n1.crt", "admin.crt"):
+        shutil.copy(lost / name, found)
+    new = add_ca(found, is_key_lost=True)
+    assert add_ca(found, is_key_lost=True) == new
+    node = Contexts(TlsFiles(str(found / "ca.crt"), str(lost / "n1.crt"), str(lost / "n1.key")))
+    assert reissue(found) == [found / "admin.crt", found / "n1.crt"]
+    assert add_ca(found, is_key_lost=True) == new
+    assert node.accepts(Contexts(TlsFiles.of(found, "admin")).standing().own)
+    assert describe(found / "n1.crt").hosts == describe(lost / "n1.crt").hosts
+    assert drop_ca(found) == describe(lost / "ca.crt").name
+    assert [one.name for one in describe_all(found / "ca.crt")] == [describe(other).name, new]

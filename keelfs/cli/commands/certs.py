@@ -86,6 +86,10 @@ def renew(
     paths: Annotated[
         list[Path], typer.Argument(metavar="FILE...", help="Certificates of nodes or clients, in the directory of the CA.")
     ],
+    host: Annotated[
+        list[str] | None,
+        typer.Option("--host", metavar="ADDR", help="A further host name or IP address of the node. May be repeated."),
+    ] = None,
     days: DaysOption = DAYS,
 ) -> None:
     """Replace certificates and keys with new ones for the same names. Then copy them to where the old ones are used. Running
@@ -94,18 +98,22 @@ def renew(
 
     with _refusals():
         for path in paths:
-            renew(path, days=days)
+            renew(path, hosts=_names(",".join(host or ())), days=days)
             say(f"renewed {path} and {path.with_suffix('.key').name}")
 
 
 def add_ca(
-    directory: CaArgument, days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652
+    directory: CaArgument,
+    days: Annotated[int, typer.Option(min=1, max=36500, help="Days until expiry.")] = 3652,
+    key_lost: Annotated[
+        bool, typer.Option("--key-lost", help="The old CA's key is lost. DIR needs ca.crt and each NAME.crt, but no keys.")
+    ] = False,
 ) -> None:
     """Replace the CA, step 1: trust a new CA beside the old one."""
     from keelfs.tls import ca_rotation
 
     with _refusals():
-        name = ca_rotation.add_ca(directory, days=days)
+        name = ca_rotation.add_ca(directory, days=days, is_key_lost=key_lost)
     say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
     say("next: copy ca.crt to every node, mirror and client; 'keelfs status' shows which nodes trust the new CA")
     say(f"then run: keelfs cluster certs reissue {directory}")

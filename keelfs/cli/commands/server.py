@@ -154,7 +154,9 @@ def server(
             statistics=defaults.statistics,
             dashboard_command=(*_KEELFS, "cluster", "dashboard") if dashboard else (),
         )
-        code = _serve(_with_own_certificates(config), ready, parse_duration(jobs.backup_check), metrics)
+        config = _with_own_certificates(config)
+        with _renewing(config):
+            code = _serve(config, ready, parse_duration(jobs.backup_check), metrics)
     except ServerError as error:
         ready.fail(str(error))
         raise ClientError(str(error), exit_code=error.exit_code) from error
@@ -170,6 +172,14 @@ def _with_own_certificates(config: ServerConfig) -> ServerConfig:
     if config.tls is not None or config.insecure or config.name or not all(map(is_loopback, hosts)):
         return config
     return replace(config, tls=own_certificates.of_node(own_certificates.SINGLE_NODE))
+
+
+def _renewing(config: ServerConfig) -> contextlib.AbstractContextManager[None]:
+    if config.tls is None or config.group != 1:
+        return contextlib.nullcontext()
+    from keelfs.tls.renewal import renewing
+
+    return renewing(Path(config.tls.cert).absolute())
 
 
 def _tell_clients(config: ServerConfig, addresses: Addresses) -> None:

@@ -20,7 +20,7 @@ from keelfs.base.log import get_logger
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.tls import TlsContext
 from keelfs.client.session.token_source import TokenSource
-from keelfs.tls.certificate_expiry import Reminder
+from keelfs.tls.certificate_expiry import URGENT_BEFORE_S, Reminder
 
 _log = get_logger(__name__)
 
@@ -35,7 +35,7 @@ class CertificateWatch:
         self._trusted, self._credential = self._read()
         self._reminder = Reminder()
         self._grant_reminder = Reminder(
-            "the grant", "an administrator can repeat its `keelfs grant add` with a later --expires"
+            "the grant", "an administrator can repeat its `keelfs grant add` with a later --expires", URGENT_BEFORE_S
         )
         self._obstacle = ""
 

@@ -12,7 +12,7 @@ from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
 from keelfs.base.console import age_text
 from keelfs.core.access.grant import Grant
 from keelfs.metaserver.access.tokens import SKEW_S
-from keelfs.tls.certificate_expiry import ADVICE, date, is_near
+from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 
 def certificate(fact: facts.Certificate) -> Verdicts:
@@ -62,7 +62,7 @@ def grants(fact: facts.Grants) -> Verdicts:
     for one in fact.grants:
         if one.has_expired(fact.now_s):
             yield (warning if has_valid else problem)(f"{_grant_text(one)} expired on {date(one.expires_s)}", advice)
-        elif is_near(one.expires_s, fact.now_s):
+        elif is_near(one.expires_s, fact.now_s, URGENT_BEFORE_S):
             yield warning(f"{_grant_text(one)} expires on {date(one.expires_s)}", advice)
         else:
             yield ok(_grant_text(one))
