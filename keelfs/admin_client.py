@@ -17,7 +17,7 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -464,7 +464,7 @@ class AdminClient:
         return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_S)  # type: ignore[no-any-return]
 
     def turn_mirror(self, source: str) -> int:
-        """Make a mirror follow the cluster that has replaced its source; returns the index from which it follows."""
+        """Make a mirror follow its source at new addresses, or its successor; returns the index from which it follows."""
         return int(self._call("Mirror.Follow", changelog_pb2.FollowOwnerRequest(source=source), timeout_s=_LONG_S).index)
 
     def mirrors(self) -> list[changelog_pb2.KnownMirror]:
@@ -514,6 +514,10 @@ class AdminClient:
     def add_member(self, name: str, incarnation: str, peer: str, client: str, admin: str) -> admin_pb2.MembersReply:
         request = admin_pb2.AddMemberRequest(name=name, incarnation=incarnation, peer=peer, client=client, admin=admin)
         return self._call("AddMember", request)  # type: ignore[no-any-return]
+
+    def introduce(self, peers: Mapping[str, str]) -> None:
+        """Tell one node at which peer addresses to look for these members."""
+        self._call_node("Introduce", admin_pb2.IntroduceRequest(peers=peers))
 
     def promote_member(self, name: str) -> admin_pb2.MembersReply:
         return self._call("PromoteMember", admin_pb2.MemberRequest(name=name))  # type: ignore[no-any-return]
@@ -731,7 +735,7 @@ class AdminClient:
         if "CERTIFICATE_VERIFY_FAILED" in details:
             return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
         if "Hostname Verification" in details:
-            why = f"the certificate of {node} was not made for that address (keelfs cluster certs node --help)"
+            why = f"the certificate of {node} was not made for that address; add it with 'keelfs cluster certs renew --host'"
             return ClientError(why, exit_code=ExitCode.DENIED)
         if tls.files.cert is None:
             why = (

@@ -111,6 +111,12 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             return ServerError(f"cannot listen on {where} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
         case OSError() if error.errno in (errno.EBUSY, errno.EAGAIN):
             return ServerError(f"the data directory {config.data_dir} is in use by another server", ServerExitCode.DATA)
+        case PermissionError():
+            advice = (
+                f"if root has left files there, run as root: chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
+            )
+            why = f"{error.filename or config.data_dir}: {error.strerror}; {advice}"
+            return ServerError(f"the data directory cannot be used: {why}", ServerExitCode.DATA)
         case OSError():
             name = error.filename or config.data_dir
             return ServerError(f"the data directory cannot be used: {name}: {error.strerror or error}", ServerExitCode.DATA)
@@ -303,7 +309,8 @@ class Server:
                 )
             told = config.advertise_client or self._ready.listen
             if member.client != told:
-                _log.warning("the cluster announces another client address than this node's", sent_to=member.client, own=told)
+                advice = "if `keelfs status` does not show the new one soon, run `keelfs cluster reconnect` with all nodes"
+                _log.warning(f"the cluster knows this node at another address; {advice}", known=member.client, own=told)
 
     def _check_group(self) -> None:
         """Check that the state is that of the configured Raft group, or a new one. Raises ServerError."""

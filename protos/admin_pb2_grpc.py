@@ -255,6 +255,11 @@ class AdminStub:
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
                 response_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
                 _registered_method=True)
+        self.Introduce = channel.unary_unary(
+                '/keelfs.admin.v1.Admin/Introduce',
+                request_serializer=keelfs_dot_protos_dot_admin__pb2.IntroduceRequest.SerializeToString,
+                response_deserializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
+                _registered_method=True)
         self.TransferLeadership = channel.unary_unary(
                 '/keelfs.admin.v1.Admin/TransferLeadership',
                 request_serializer=keelfs_dot_protos_dot_admin__pb2.MemberRequest.SerializeToString,
@@ -573,6 +578,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Introduce(self, request, context):
+        """any node, also without a leader
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def TransferLeadership(self, request, context):
         """name "" = the best follower
         """
@@ -829,6 +841,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Finalize,
                     request_deserializer=keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.FromString,
                     response_serializer=keelfs_dot_protos_dot_admin__pb2.FinalizeReply.SerializeToString,
+            ),
+            'Introduce': grpc.unary_unary_rpc_method_handler(
+                    servicer.Introduce,
+                    request_deserializer=keelfs_dot_protos_dot_admin__pb2.IntroduceRequest.FromString,
+                    response_serializer=keelfs_dot_protos_dot_admin__pb2.MembersReply.SerializeToString,
             ),
             'TransferLeadership': grpc.unary_unary_rpc_method_handler(
                     servicer.TransferLeadership,
@@ -2044,6 +2061,33 @@ class Admin:
             '/keelfs.admin.v1.Admin/Finalize',
             keelfs_dot_protos_dot_admin__pb2.FinalizeRequest.SerializeToString,
             keelfs_dot_protos_dot_admin__pb2.FinalizeReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Introduce(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/keelfs.admin.v1.Admin/Introduce',
+            keelfs_dot_protos_dot_admin__pb2.IntroduceRequest.SerializeToString,
+            keelfs_dot_protos_dot_admin__pb2.MembersReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -104,6 +104,8 @@ class AdminStub:
     RemoveMember: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
     Finalize: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinalizeRequest, _admin_pb2.FinalizeReply]
     """raise the format of the state to the newest of the leader"""
+    Introduce: _grpc.UnaryUnaryMultiCallable[_admin_pb2.IntroduceRequest, _admin_pb2.MembersReply]
+    """any node, also without a leader"""
     TransferLeadership: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]
     """name "" = the best follower"""
     MarkDigest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]
@@ -189,6 +191,8 @@ class AdminAsyncStub(AdminStub):
     RemoveMember: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     Finalize: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinalizeRequest, _admin_pb2.FinalizeReply]  # type: ignore[assignment]
     """raise the format of the state to the newest of the leader"""
+    Introduce: _aio.UnaryUnaryMultiCallable[_admin_pb2.IntroduceRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
+    """any node, also without a leader"""
     TransferLeadership: _aio.UnaryUnaryMultiCallable[_admin_pb2.MemberRequest, _admin_pb2.MembersReply]  # type: ignore[assignment]
     """name "" = the best follower"""
     MarkDigest: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkDigestRequest, _admin_pb2.MarkDigestReply]  # type: ignore[assignment]
@@ -535,6 +539,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.FinalizeReply, _abc.Awaitable[_admin_pb2.FinalizeReply]]:
         """raise the format of the state to the newest of the leader"""
+
+    @_abc_1.abstractmethod
+    def Introduce(
+        self,
+        request: _admin_pb2.IntroduceRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MembersReply, _abc.Awaitable[_admin_pb2.MembersReply]]:
+        """any node, also without a leader"""
 
     @_abc_1.abstractmethod
     def TransferLeadership(

@@ -672,7 +672,7 @@ class FollowOwnerRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
     source: _builtins.str
-    """admin addresses of the cluster that has replaced the source, with commas"""
+    """new admin addresses of the source, or those of the cluster that has replaced it, with commas"""
     cluster: _builtins.str
     """its id, if it is the one that asks"""
     def __init__(
@@ -878,15 +878,22 @@ class ReportReply(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LAPSED_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     lapsed: _builtins.bool
+    cluster: _builtins.str
+    source: _builtins.str
+    """the source's id, and the admin addresses that its nodes have now"""
     def __init__(
         self,
         *,
         lapsed: _builtins.bool = ...,
+        cluster: _builtins.str = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lapsed", b"lapsed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "lapsed", b"lapsed", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

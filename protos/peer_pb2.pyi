@@ -35,6 +35,9 @@ class Hello(_message.Message):
     LAST_TERM_FIELD_NUMBER: _builtins.int
     MEMBERSHIP_INDEX_FIELD_NUMBER: _builtins.int
     STATE_FORMAT_FIELD_NUMBER: _builtins.int
+    PEER_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    ADMIN_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     cluster_id: _builtins.str
     name: _builtins.str
@@ -53,6 +56,10 @@ class Hello(_message.Message):
     """of the members that the sender goes by: who knows newer ones decides who belongs"""
     state_format: _builtins.int
     """the newest that its state machine supports"""
+    peer: _builtins.str
+    client: _builtins.str
+    admin: _builtins.str
+    """where it is now, as in Member; empty = it does not know"""
     def __init__(
         self,
         *,
@@ -67,10 +74,13 @@ class Hello(_message.Message):
         last_term: _builtins.int = ...,
         membership_index: _builtins.int = ...,
         state_format: _builtins.int = ...,
+        peer: _builtins.str = ...,
+        client: _builtins.str = ...,
+        admin: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "membership_index", b"membership_index", "name", b"name", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "cluster_id", b"cluster_id", "incarnation", b"incarnation", "last_index", b"last_index", "last_term", b"last_term", "membership_index", b"membership_index", "name", b"name", "peer", b"peer", "protocol", b"protocol", "start", b"start", "start_nonce", b"start_nonce", "state_format", b"state_format", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -160,6 +160,9 @@ class ClusterControl(Protocol):
     async def transfer(self, name: str) -> str:
         """Transfer leadership to `name` ("" = the best follower); returns the new leader. Refused when the transfer fails."""
 
+    def introduce(self, peers: Mapping[str, str]) -> None:
+        """Also look for these members at these peer addresses. Needs no leader, and changes nothing that is durable."""
+
     def abstain(self) -> None:
         """This node is about to stop: it must not become the leader any more."""
 

@@ -1,19 +1,21 @@
-"""The membership of a cluster: a value, the four changes that may be made to it, and its wire form.
+"""The membership of a cluster: a value, the changes that may be made to it, and its wire form.
 
 Rules (Raft thesis, section 4.1):
 - A change adds, promotes or removes at most one voter, so any majority before it and any majority after it share a node.
 - A node joins as a learner: it receives the log and does not vote until it is promoted.
 - A *name* is a seat in the cluster (its certificates carry it). An *incarnation* is the disk in that seat. A node whose disk
   was lost or replaced has a new incarnation, and is refused until the name is removed and added again.
+- Addresses only say where to look for a member. They decide nothing about who it is, so any number may change at once.
 
 Pure. node.py decides when a change is allowed (one at a time, only on a leader that has applied its no-op).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from keelfs.base.names import NAME
 from keelfs.protos import decoding
@@ -24,6 +26,17 @@ MEMBERS_MAX: Final = 9
 ADDRESS_MAX: Final = 256
 EINVAL: Final = 22
 EBUSY: Final = 16
+
+_ADDRESS: Final = re.compile(r"[\w.:%\[\]-]+:[1-9][0-9]{0,4}", re.ASCII)
+_EVERYWHERE: Final = ("0.0.0.0", "0", "[::]")
+
+
+class Addresses(NamedTuple):
+    """As in Member."""
+
+    peer: str
+    client: str
+    admin: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +105,23 @@ def remove(now: Membership, name: str) -> Membership:
     if now.voters == {name}:
         raise Refused(EINVAL, f"node {name!r} is the only voter; a cluster cannot be without one")
     return _with(now, tuple(m for m in now.members if m is not member))
+
+
+def move(now: Membership, found: Mapping[tuple[str, str], Addresses]) -> Membership:
+    """Give members new addresses. `found`: by name and incarnation. Ignores other nodes, and invalid addresses."""
+
+    def moved(member: Member) -> Member:
+        at = found.get((member.name, member.incarnation))
+        if at is None or not all(map(is_address, at)):
+            return member
+        return replace(member, peer=at.peer, client=at.client, admin=at.admin)
+
+    return _with(now, tuple(map(moved, now.members)))
+
+
+def is_address(text: str) -> bool:
+    """Whether another node could connect to this: host:port, with neither of them left to the kernel's choice."""
+    return len(text) <= ADDRESS_MAX and _ADDRESS.fullmatch(text) is not None and text.rpartition(":")[0] not in _EVERYWHERE
 
 
 def require_quorum(after: Membership, reachable: frozenset[str]) -> None:

@@ -509,7 +509,7 @@ WITHOUT_ROW: Final = {
     "no client can make their input large": (
         *("confirm", "await_heard", "return_room", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
-        *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore"),
+        *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
         *("Admin.NoteStall", "report_owner", "SkipNumbers"),
         *("Admin.ListGroups", "Admin.SetGroup", "Admin.ReadCatalog", "Admin.SetPlace", "SetGroup", "SetPlace", "JoinCatalog"),
         *[name for name in CALLS if name.startswith("Mirror.")],

@@ -114,6 +114,7 @@ SECTIONS: Final[dict[str, dict[str, Runs | Lists]]] = {
         "cluster promote": Runs("cluster.members.promote", _TLS),
         "cluster remove": Runs("cluster.members.remove", _TLS),
         "cluster transfer": Runs("cluster.members.transfer", _TLS),
+        "cluster reconnect": Runs("cluster.members.reconnect", _TLS),
         "cluster finalize": Runs("cluster.members.finalize", _TLS),
         "cluster group": Lists("Add, list, move and drain Raft groups."),
         "cluster group add": Runs("cluster.groups.add", _TLS),

@@ -15,11 +15,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from keelfs.client.session.node_note import NodeNote
 from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
     from keelfs.client.session.tls import Access
+    from keelfs.client.volume_url import VolumeUrl
 
 
 def _digest(mountpoint: Path) -> str:
@@ -39,6 +41,12 @@ def socket_path(mountpoint: Path) -> Path:
     """The socket on which the mount reports unsaved data. The name is short, because a socket's path may have only 107
     bytes."""
     return runtime_dir() / f"{_digest(mountpoint)}.sock"
+
+
+def node_note(mountpoint: Path, url: VolumeUrl) -> NodeNote:
+    """The mount's note of its cluster's nodes. Unlike the other files, it must outlive a reboot."""
+    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    return NodeNote(state / "keelfs/nodes" / f"{_name(mountpoint)}.json", url)
 
 
 def state_path(mountpoint: Path) -> Path:

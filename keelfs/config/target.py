@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
-from keelfs.config.mounted import MountRecord
+from keelfs.config.mounted import MountRecord, node_note
 from keelfs.config.settings import Settings, settings
 from keelfs.core.inode import junctions
 
@@ -231,6 +231,16 @@ def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
     if override:
         return tuple(str(parse_address(part)) for part in override.split(","))
     return tuple(admin_address(address) for address in _server_addresses(server))
+
+
+def noted_admin_addresses(server: str) -> tuple[str, ...]:
+    """For a path on a mount of this user: the admin addresses of the nodes that the mount knows now. They may be those of any
+    Raft group, so they are only good for looking. Raises ClientError."""
+    if server.startswith(SCHEME) or not is_path(server) or (mount := mount_of(located(server))) is None:
+        return ()
+    return tuple(
+        [admin_address(parse_address(one)) for one in node_note(mount.mountpoint, VolumeUrl.parse(mount.source)).read().nodes]
+    )
 
 
 def _server_addresses(server: str) -> tuple[Address, ...]:

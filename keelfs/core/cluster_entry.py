@@ -95,6 +95,14 @@ class MirrorStore:
 
 
 @value
+class MirrorSource:
+    """The mirror's source, which has this id, is at these admin addresses now."""
+
+    cluster: str
+    source: str  # separated by commas
+
+
+@value
 class NoteMirror:
     """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
 

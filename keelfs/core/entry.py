@@ -17,6 +17,7 @@ from keelfs.core.cluster_entry import EndMirror as EndMirror
 from keelfs.core.cluster_entry import Fence as Fence
 from keelfs.core.cluster_entry import ForgetMirror as ForgetMirror
 from keelfs.core.cluster_entry import JoinCatalog as JoinCatalog
+from keelfs.core.cluster_entry import MirrorSource as MirrorSource
 from keelfs.core.cluster_entry import MirrorStore as MirrorStore
 from keelfs.core.cluster_entry import NoteMirror as NoteMirror
 from keelfs.core.cluster_entry import RaiseFormat as RaiseFormat
@@ -706,6 +707,7 @@ Op = (
     | MirrorRecord
     | EndMirror
     | MirrorStore
+    | MirrorSource
     | TurnMirror
     | NoteMirror
     | ForgetMirror

@@ -153,6 +153,7 @@ OPS: Final[dict[type, Operation]] = {
     entry.NoteMirror: Operation(claims.note, when_replaced=True),
     entry.ForgetMirror: Operation(lambda txn, _, op: claims.forget(txn, op), when_replaced=True),
     entry.Fence: Operation(succession.replace, when_replaced=True),
+    entry.MirrorSource: Operation(lambda txn, _, op: mirror.relocate(txn, op)),
     entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
     entry.AddGrant: Operation(grant_table.add, when_replaced=True),
     entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),

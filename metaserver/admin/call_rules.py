@@ -114,7 +114,7 @@ RULES: Final[dict[str, Rule]] = {
     **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall BackupSnapshots", Rule()),
     "Admin.ListGroups": Rule(_MIRROR + _OPERATOR),
     "Admin.SetGroup": Rule(logged=True),
-    **_rows("Admin", "MoveVolume MoveStep", Rule()),
+    **_rows("Admin", "MoveVolume MoveStep Introduce", Rule()),
     **_rows("Admin", "ReadCatalog SetPlace", Rule()),
     "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
     "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),

@@ -27,6 +27,7 @@ from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.node_state import NodeState
+from keelfs.metaserver.replica.replication import own_addresses
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store import marks
 from keelfs.protos import admin_pb2
@@ -72,6 +73,8 @@ class ClusterAdmin(AdminPortService):
         reply.group, reply.chosen = self._resources.config.group, log.term == self._chosen_term
         if leader is not None:
             reply.leader = leader.name
+        if (own := own_addresses(self._resources.config)) is not None:
+            reply.own.CopyFrom(admin_pb2.Addresses(**own._asdict()))
         for member in members:
             known = progress.get(member.name, _UNKNOWN)
             reply.members.add(
@@ -121,6 +124,14 @@ class ClusterAdmin(AdminPortService):
     ) -> admin_pb2.MembersReply:
         await self._require_cluster().change(change, force=force)
         _log.info(f"a node was {what}", node=name[:64], forced=force)
+        return self.members()
+
+    @answering
+    async def Introduce(self, request: admin_pb2.IntroduceRequest, context: object) -> admin_pb2.MembersReply:
+        """Tell this node where to look for other members."""
+        if len(request.peers) > membership.MEMBERS_MAX or not all(map(membership.is_address, request.peers.values())):
+            raise AdminError(errno.EINVAL, "bad-address", f"give up to {membership.MEMBERS_MAX} addresses, each as host:port")
+        self._require_cluster().introduce(dict(request.peers))
         return self.members()
 
     @answering

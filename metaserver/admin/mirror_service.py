@@ -154,6 +154,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             return changelog_pb2.FollowOwnerReply(index=at.index)  # it follows that cluster already
         claims.check(self._resources.cluster_id(), request.source)
         try:
+            if not request.cluster and await new_source.is_at(self._resources, at.cluster, request.source):
+                await new_source.relocate(self._resources, at.cluster, request.source)
+                return changelog_pb2.FollowOwnerReply(index=at.index)
             index = await new_source.turn(self._resources, follower.proposing, request.source)
         except CallFailed as error:
             raise AdminError(
@@ -288,7 +291,9 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         )
         async with leader_state.mirroring.followed_by.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
-        return changelog_pb2.ReportReply(lapsed=not counts)
+        return changelog_pb2.ReportReply(
+            lapsed=not counts, cluster=self._resources.cluster_id(), source=self._resources.admins()
+        )
 
     @answering
     async def Standing(self, request: changelog_pb2.StandingRequest, context: object) -> changelog_pb2.StandingReply:

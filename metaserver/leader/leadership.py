@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.core import reads
 from keelfs.core.cluster import claims, mirror, succession
-from keelfs.core.entry import EndMirror, Item, Result, TurnMirror
+from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.proxy_state import ProxyState
@@ -244,7 +244,7 @@ class Leadership:
 
     @property
     def handlers(self) -> Handlers:
-        return {EndMirror: self._on_mirror_changed, TurnMirror: self._on_mirror_changed}
+        return dict.fromkeys((EndMirror, TurnMirror, MirrorSource), self._on_mirror_changed)
 
     def _on_mirror_changed(self, _: Item, __: Result) -> None:
         """Begin a new leadership when a mirror becomes independent or changes its source. A short delay lets the answer to that

@@ -118,6 +118,7 @@ class ServingState(ABC):
             self.leasing.admission,
             barrier,
             forwarding,
+            resources.cluster_id,
         )
         return SessionStreams(
             resources,

@@ -41,6 +41,7 @@ _log = get_logger(__name__)
 
 #: Advice when the source no longer has the next records.
 ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
+_MOVED: Final = "if the source has new addresses, run: keelfs mirror follow --source ADDRESSES"
 _AGAIN_S: Final = 0.5
 _HOPELESS_AGAIN_S: Final = 10.0
 _SILENT_MAX_S: Final = 10.0  # the source sends something every second
@@ -118,7 +119,8 @@ class Follower:
                 continue
             except CallFailed as error:
                 needs_copy = error.code in _HOPELESS
-                advice = f"; {ANEW}" if needs_copy else ""
+                is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
+                advice = f"; {ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
                 self._trouble(f"{address}: {error}{advice}", needs_copy=needs_copy)
                 wait_s = _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
             except _Halted as error:

@@ -1,4 +1,4 @@
-"""Lets a mirror follow the cluster that has replaced its source.
+"""Lets a mirror follow its source to new addresses, or follow the cluster that has replaced its source.
 
 The new owner's changelog holds the source's records that it applied while it was a mirror, followed by its promotion. A mirror
 that is behind fetches the missing records from there and applies the promotion as well. It then has the state that the new
@@ -14,8 +14,8 @@ from contextlib import aclosing
 from typing import Any
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import mirror
-from keelfs.core.entry import EndMirror, Item, MirrorRecord, Op, TurnMirror
+from keelfs.core.cluster import claims, mirror
+from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.mirror.follower import ANEW
@@ -23,9 +23,23 @@ from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.resources import ServerResources
-from keelfs.protos import changelog_pb2, changelog_pb2_grpc
+from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 
 _log = get_logger(__name__)
+
+
+async def is_at(resources: ServerResources, cluster: str, addresses: str) -> bool:
+    """Whether the cluster with this id answers at these addresses. Raises CallFailed if none answers."""
+    async with aclosing(OtherCluster(addresses, resources.config.tls, admin_pb2_grpc.AdminStub)) as other:
+        return bool((await other.call("Members", admin_pb2.MembersRequest())).cluster_id == cluster)
+
+
+async def relocate(resources: ServerResources, cluster: str, addresses: str) -> None:
+    """Record new addresses of the source, which has this id. A new leadership then uses them. Raises FsError,
+    ReplicationError."""
+    claims.check(cluster, addresses)
+    await _propose(resources, [MirrorSource(cluster, addresses)], advice="try again")
+    _log.info("the source has new addresses", source=addresses)
 
 
 async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str) -> int:
@@ -64,7 +78,7 @@ async def turn(resources: ServerResources, proposing: asyncio.Lock, source: str)
     raise FsError(errno.EAGAIN, "the new owner stopped sending changes; try again")
 
 
-async def _propose(resources: ServerResources, ops: list[Any]) -> None:
+async def _propose(resources: ServerResources, ops: list[Any], advice: str = ANEW) -> None:
     """Log and apply operations. Raises FsError, ReplicationError."""
     if not ops:
         return
@@ -72,7 +86,7 @@ async def _propose(resources: ServerResources, ops: list[Any]) -> None:
     payload = log_format.encode_payload(0, [(item, None, None) for item in items])
     for result in await resources.replicator.propose(payload, Proposal(0, items)):
         if result.errno:
-            raise FsError(result.errno, f"{result.detail}: {ANEW}")
+            raise FsError(result.errno, f"{result.detail}: {advice}")
 
 
 async def _records(stub: Any, after: int) -> AsyncIterator[changelog_pb2.Record]:

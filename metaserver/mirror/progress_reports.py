@@ -2,6 +2,8 @@
 
 Reports go to the source directly, even if the records come through another mirror, which may be further along or gone. If only
 that mirror can be reached, it forwards them.
+
+The answer lists the source's nodes. The mirror records a changed list, so it still finds its source after all are replaced.
 """
 
 from __future__ import annotations
@@ -12,10 +14,13 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror
+from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
+from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
 
@@ -84,4 +89,15 @@ class Reports:
         except CallFailed as error:
             return str(error)
         self.lapsed = reply.lapsed
+        await self._learn(reply, cluster.leader)
         return ""
+
+    async def _learn(self, reply: changelog_pb2.ReportReply, answered: str) -> None:
+        """Take the source's list of nodes, if it has the address that has answered. Otherwise the list may be useless from
+        here, as behind a NAT."""
+        if reply.cluster == self._cluster and reply.source != self._source.source and answered in reply.source.split(","):
+            try:
+                await new_source.relocate(self._resources, reply.cluster, reply.source)
+                self._source.source = reply.source
+            except (FsError, ReplicationError) as error:
+                _log.warning("cannot record the new addresses of the source", reason=str(error))

@@ -231,6 +231,7 @@ SERVICE_OPS: Final = {  # by the name of the item's field
     "mirror_record": _Own(ops.MirrorRecord, _mirror_record, _write_mirror_record),
     "end_mirror": _same(ops.EndMirror),
     "mirror_store": _same(ops.MirrorStore),
+    "mirror_source": _same(ops.MirrorSource),
     "turn_mirror": _Own(ops.TurnMirror, _turn_mirror, _write_turn_mirror),
     "note_mirror": _same(ops.NoteMirror),
     "forget_mirror": _same(ops.ForgetMirror),

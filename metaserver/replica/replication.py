@@ -18,6 +18,7 @@ from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.log.syncer import SyncCounters
+from keelfs.raft.membership import Addresses, is_address
 
 BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which a single node need not import
 
@@ -67,12 +68,26 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
     return _cluster(config, state, config.name, config.peer_listen)
 
 
+def own_addresses(config: ServerConfig) -> Addresses | None:
+    """Where others reach this node of a cluster. None if the configuration does not tell, as with 0.0.0.0 or port 0."""
+    peer = config.advertise_peer or config.peer_listen or ""
+    own = Addresses(peer, config.advertise_client or config.listen, config.advertise_admin or config.admin)
+    return own if all(map(is_address, own)) else None
+
+
 def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> Replication:
     from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator  # not needed on a single node
     from keelfs.raft.log.raft_log import RaftLogOptions
     from keelfs.raft.log.wal import WalOptions
 
     raft_log = RaftLogOptions(WalOptions(segment_bytes=config.log_segment_bytes), retain_bytes=config.log_retain_bytes)
-    options = ClusterOptions(name=name, peer_listen=peer_listen, tls=config.tls, raft_log=raft_log, state_format=formats.NEWEST)
+    options = ClusterOptions(
+        name=name,
+        peer_listen=peer_listen,
+        tls=config.tls,
+        raft_log=raft_log,
+        state_format=formats.NEWEST,
+        addresses=own_addresses(config),
+    )
     node = ClusterReplicator(config.data_dir, state, options)
     return Replication(node, node)

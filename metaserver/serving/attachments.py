@@ -8,12 +8,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import hmac
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import Grant, Role, components
-from keelfs.core.cluster import moves
+from keelfs.core.cluster import mirror, moves
 from keelfs.core.errors import FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
@@ -47,6 +48,7 @@ _RESUME_BYTES_MAX: Final = 32 << 10
 ATTACH_S: Final = 0.002  # the leader's time for a TLS handshake and an attach, about
 _GATHER_S: Final = 0.1  # in a crowd, the attaches of so long share one log entry and one round of messages between the nodes
 _SPELLINGS_MAX: Final = 4  # names with `@` in a path that are tried as snapshots
+_OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluster has this address, or the volume is gone")
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
@@ -72,6 +74,7 @@ class Attachments:
     admission: Admission
     barrier: Barrier | None
     forwarded_sessions: Forwarding | None
+    cluster_id: Callable[[], str]
     _resuming: set[int] = field(default_factory=set)  # sessions with an attach that ATTACHING_MAX does not limit
 
     async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
@@ -89,6 +92,8 @@ class Attachments:
             if self.sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
             await self.barrier.reached()
+        if attach.cluster:
+            self._require_cluster(attach)
         connected = caller
         try:
             caller = self.permits.authenticate(attach, connected)
@@ -102,6 +107,18 @@ class Attachments:
             if refused.ending.code == End.RESOURCE_EXHAUSTED:
                 self.permits.policy.note_refusal(caller, "attach", str(refused))
             raise
+
+    def _require_cluster(self, attach: meta_pb2.Attach) -> None:
+        """Before anything else: another cluster's verdict on the session or the grant would end the client's session."""
+        try:
+            is_meant = mirror.owner_of(self.txn, self._volume(attach.volume).id, self.cluster_id()) == attach.cluster
+        except AttachRefused as refused:
+            if refused.ending.reason != "no-volume":
+                raise
+            is_meant = False
+        if not is_meant:
+            raise AttachRefused(_OTHER_CLUSTER)
+        attach.ClearField("cluster")  # a mirror keeps the attach, and its source may change
 
     async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, *, is_small: bool) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""

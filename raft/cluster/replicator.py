@@ -44,7 +44,7 @@ from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
-from keelfs.raft.membership import Member, Membership
+from keelfs.raft.membership import Addresses, Member, Membership, move
 from keelfs.raft.offline import diverged
 from keelfs.raft.peer.peer_admission import Reason
 from keelfs.raft.peer.peer_book import PeerBook
@@ -69,6 +69,7 @@ class ClusterOptions:
     batch_bytes_max: int = 4 << 20
     stop_s: float = 2.0  # how long `stop` waits for accepted proposals
     state_format: int = 0  # the newest that the state machine supports; the other nodes are told
+    addresses: Addresses | None = None  # where this node is now; the leader records them if the membership has others
 
 
 class ClusterReplicator:
@@ -98,6 +99,7 @@ class ClusterReplicator:
         self._rng = rng or random.Random()
         self._calls = Calls()
         self._book_at = 0.0
+        self._is_recording_moves = False
         # `start` creates the rest.
         self._syncer: Syncer
         self._raft_log: RaftLog
@@ -158,7 +160,7 @@ class ClusterReplicator:
             calls,
             self._syncer,
             batch_bytes_max=options.batch_bytes_max,
-            on_tick=self._keep_book,
+            on_tick=self._keep_records,
             on_ready=lambda: self.on_ready(),  # the owner sets it later
         )
         self._transport = transport = self._make_transport()
@@ -209,17 +211,35 @@ class ClusterReplicator:
             on_disconnected=on_disconnected,
             on_refused=lambda name, reason, detail: log.warning("%s refuses this node (%s): %s", name, reason, detail),
             state_format=options.state_format,
+            addresses=options.addresses,
             clock=time.monotonic,
             rng=self._rng,
         )
 
+    def _keep_records(self) -> None:
+        now = time.monotonic()
+        if self._node.role == LEADER and now >= self._book_at:
+            self._book_at = now + _BOOK_INTERVAL_S
+            self._keep_book()
+            self._loop.call_soon(self._record_moves)  # not within the driver's tick
+
+    def _record_moves(self) -> None:
+        """Put the addresses that the members announce into the membership. After a refusal, the next call tries again."""
+        moved = partial(move, found=self._transport.announced())
+        if self._is_recording_moves or self._calls.stopped is not None or moved(self._node.members) == self._node.members:
+            return
+
+        def done(outcome: object) -> None:
+            self._is_recording_moves = False
+            if isinstance(outcome, Membership):
+                log.info("nodes have new addresses: %s", ", ".join(f"{one.name} at {one.client}" for one in outcome.members))
+
+        self._is_recording_moves = True
+        self._driver.input(partial(self._node.change, moved, force=True), self._calls.add(done))  # the voters stay the same
+
     def _keep_book(self) -> None:
         """Record how far each follower's log is committed and durable: it can lose that only by losing its disk."""
-        now = time.monotonic()
         node = self._node
-        if node.role != LEADER or now < self._book_at:
-            return
-        self._book_at = now + _BOOK_INTERVAL_S
         for name, peer in node.peers.items():
             index = min(peer.match, node.commit_index)
             if index > self._raft_log.base_index:
@@ -332,6 +352,10 @@ class ClusterReplicator:
     async def transfer(self, name: str) -> str:
         leader: str = await self._ask(lambda call: self._node.transfer(name, call))
         return leader
+
+    def introduce(self, peers: Mapping[str, str]) -> None:
+        self._calls.require_running()
+        self._transport.introduce(peers)
 
     def abstain(self) -> None:
         self._node.abstains = True

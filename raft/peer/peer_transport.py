@@ -12,6 +12,9 @@ Guarantees to consensus:
 If a pair has two connections, the node with the lower name decides which one stays, by the serial in its Welcome. So both sides
 keep the same one, whichever side dialed, and the first new connection replaces one that a side has forgotten.
 
+A member is dialed at its address in the membership, and at one that `introduce` has given. A wrong address costs only an
+attempt, because the handshake decides who has answered.
+
 Everything runs on one event loop. Callers decide whether to run without TLS (`tls` None). The simulator
 replaces this class as a whole.
 """
@@ -23,7 +26,7 @@ import contextlib
 import itertools
 import random
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -32,7 +35,7 @@ from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.notices import Notices
 from keelfs.raft.log.identity import Identity
-from keelfs.raft.membership import Membership
+from keelfs.raft.membership import Addresses, Membership
 from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection, State
@@ -106,9 +109,10 @@ class PeerTransport:
         limits: PeerLimits | None = None,
         on_refused: Callable[[str, str, str], None] = _nothing,
         state_format: int = 0,
+        addresses: Addresses | None = None,
     ) -> None:
         """`on_refused(peer, reason, detail)`: a node of the cluster refuses this one; peer_admission.Reason lists the
-        reasons.
+        reasons. `addresses`: where this node is now.
         """
         if tls is not None and (own := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
@@ -127,6 +131,8 @@ class PeerTransport:
         self._on_disconnected = on_disconnected
         self._on_refused = on_refused
         self._state_format = state_format
+        self._addresses = addresses or Addresses("", "", "")
+        self._introduced: dict[str, str] = {}  # peer addresses, by name
         self._clock = clock
         self._rng = rng
         self._limits = limits or PeerLimits()
@@ -177,6 +183,17 @@ class PeerTransport:
         """What a connected node has said in its Hello; otherwise 0."""
         connection = self._open.get(name)
         return connection.hello.state_format if connection is not None and connection.hello is not None else 0
+
+    def announced(self) -> dict[tuple[str, str], Addresses]:
+        """Where this node and the connected ones say that they are, by name and incarnation."""
+        hellos = filter(None, [connection.hello for connection in self._open.values()])
+        others = {(one.name, one.incarnation): Addresses(one.peer, one.client, one.admin) for one in hellos}
+        return others | {(self._name, self._identity.node_id): self._addresses}
+
+    def introduce(self, peers: Mapping[str, str]) -> None:
+        """Also look for these members at these peer addresses, while this process runs."""
+        membership = self._membership()
+        self._introduced = {name: at for name, at in {**self._introduced, **peers}.items() if name in membership}
 
     def reconcile(self) -> None:
         """The membership has changed: dial new members, disconnect removed ones."""
@@ -253,12 +270,15 @@ class PeerTransport:
     async def _call(self, name: str) -> None:
         """One attempt to reach a member; returns when its outcome is known."""
         member = self._membership().get(name)
-        if member is None or self._closing:
-            return
+        for address in dict.fromkeys((self._introduced.get(name, member.peer), member.peer)) if member is not None else ():
+            if not self._closing and name not in self._open:
+                await self._call_at(name, address)
+
+    async def _call_at(self, name: str, address: str) -> None:
         connection = self._connection(name, self._contexts.client() if self._contexts is not None else None)
         outcome = self._calls[connection] = self._loop.create_future()
         try:
-            host, port = split_address(member.peer)
+            host, port = split_address(address)
             try:
                 async with asyncio.timeout(self._limits.connection.handshake_s):
                     await self._loop.create_connection(lambda: connection, host, port)
@@ -268,8 +288,8 @@ class PeerTransport:
                 raise
             await outcome
         except (OSError, ValueError) as error:  # TimeoutError is an OSError, a name that cannot be resolved a ValueError
-            if self._notices.due("unreachable", name):
-                log.info("node %s cannot be reached at %s: %s", name, member.peer, str(error) or "it does not answer")
+            if self._notices.due("unreachable", name, address):
+                log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
         finally:
             del self._calls[connection]
             if connection.state is not State.OPEN:
@@ -306,6 +326,9 @@ class PeerTransport:
             last_term=state.last_term,
             membership_index=self._membership().index,
             state_format=self._state_format,
+            peer=self._addresses.peer,
+            client=self._addresses.client,
+            admin=self._addresses.admin,
         )
 
     def made(self, connection: PeerConnection) -> None:

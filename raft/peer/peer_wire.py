@@ -26,6 +26,7 @@ from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, Entry
+from keelfs.raft.membership import ADDRESS_MAX
 
 PROTOCOL: Final = 2
 FRAME_BYTES_MAX: Final = PAYLOAD_MAX + (2 << 20)
@@ -66,6 +67,9 @@ class Hello:
     membership_index: int  # of its newest membership; 0 also when it has none
     protocol: int = PROTOCOL
     state_format: int = 0  # the newest that its state machine supports
+    peer: str = ""  # where it is now, as in Member; empty if it does not know
+    client: str = ""
+    admin: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +178,7 @@ _ROWS: Final = (
             "membership_index": _ANY,
             "protocol": _Number(1, (1 << 32) - 1),
             "state_format": _Number(0, (1 << 32) - 1),
+            **dict.fromkeys(("peer", "client", "admin"), _Text(ADDRESS_MAX, re.compile(r"[!-~]*"))),
         },
     ),
     _Row(Welcome, "welcome", None, {"serial": _SOME}),

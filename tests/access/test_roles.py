@@ -65,6 +65,7 @@ EXPECTED = {
     "Admin.PromoteMember": ("", {"name": "n2"}),
     "Admin.RemoveMember": ("", {"name": "n2"}),
     "Admin.TransferLeadership": ("", {}),
+    "Admin.Introduce": ("", {}),
     "Admin.Finalize": ("", {}),
     "Admin.MarkDigest": ("operator", {}),
     "Admin.Digest": ("operator", {"index": 1, "timeout_ms": 1}),

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.admin.node.problems import Kind, Problem
-from keelfs.tls.certificate_expiry import ADVICE, date
+from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,7 +40,21 @@ def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
     )
 
 
+def urgent(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    """One for each node whose certificate expires within days."""
+    return _of_nodes([one for one in replies if _is_urgent(one)])
+
+
 def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    """About the other certificates that expire within months."""
+    return _of_nodes([one for one in replies if not _is_urgent(one)]) + _of_sessions(replies)
+
+
+def _is_urgent(node: admin_pb2.StatusReply) -> bool:
+    return is_near(node.certificate_expires_s, node.time_ns / 1e9, URGENT_BEFORE_S)
+
+
+def _of_sessions(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """At most one, however many sessions have a certificate that expires soon."""
     soon = {session.session: session for one in replies for session in one.sessions if session.certificate_expiring}
     if not soon:
@@ -53,9 +67,9 @@ def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     )
 
 
-def expiring(node: str, expires_s: int) -> Problem:
-    """That a node's certificate expires soon."""
-    return Problem(Kind.CERTIFICATE_EXPIRING, node, _expiry_text(node, expires_s), ADVICE)
+def _of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
+    soon = sorted({one.name or "single": one.certificate_expires_s for one in replies if one.certificate_expiring}.items())
+    return tuple([Problem(Kind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in soon])
 
 
 def _expiry_text(whose: str, expires_s: int) -> str:

@@ -4,10 +4,11 @@ Every member is asked directly, in parallel, with a short deadline: one node's r
 of an unhealthy cluster may disagree. Rules:
 - The members are those that the leader names, or without a leader those of the answer with the highest term.
 - A node is the leader when it says so and no other node that answers claims to lead in a higher term.
+- A node is known by its incarnation, at whichever address it answers.
 - Learners are shown and do not count, as in the cluster. One that has caught up should be promoted, unless there are three
   or five voters: then it is there to serve mounts.
 - An overdue backup of a volume's metadata is a problem of the cluster.
-- So is a node's certificate that expires within a week. A session's is only a warning.
+- So is a node's certificate that expires within a week. Before that, and for a session, it is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 - A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
 - Each Raft group is judged by itself, and the cluster has the health of the worst one.
@@ -49,7 +50,7 @@ BACKUP_ADVICE: Final = (
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
 #: Every Raft group on a machine meets these, each in its own words.
-_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
+_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.NODE_MOVED, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +122,8 @@ class ClusterView:
     others: tuple[ClusterView, ...] = ()  # in the first group's view from `look_at_groups`
     listed: tuple[admin_pb2.RaftGroup, ...] = ()  # the same: all groups, with their addresses
     silent_at: tuple[str, ...] = ()  # the addresses of a group without `nodes`
+    moved: tuple[str, ...] = ()  # nodes that the cluster knows at other addresses than those in `nodes`
+    expiring: tuple[Problem, ...] = ()  # nodes' certificates that are about to expire
 
     @property
     def groups(self) -> tuple[ClusterView, ...]:
@@ -266,20 +269,35 @@ def _nobody(answers: dict[str, _Answer]) -> str:
 
 def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> ClusterView:
     leads = known.leader == known.name and bool(known.leader)
-    nodes = sorted((_node(known.cluster_id, m, answers.get(m.admin), leads) for m in known.members), key=lambda node: node.name)
-    told = [answer.status.quarantines for answer in answers.values() if answer.status is not None]
-    damaged = sorted({one.volume for quarantines in told for one in quarantines})
+    nodes = [_node(known.cluster_id, one, _answer_of(one, known, answers), leads) for one in known.members]
+    moved = [
+        n.name for n, m in zip(nodes, known.members, strict=True) if (n.peer, n.client, n.admin) != (m.peer, m.client, m.admin)
+    ]
+    nodes.sort(key=lambda node: node.name)
     asked = next((one.status for one in answers.values() if one.members is known), None)
     backups = backups_of(asked) if asked is not None else ()
     ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
+    damaged = sorted({one.volume for status in ours for one in status.quarantines})
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
     timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
     warnings += clocks.jumps(ours) + stall_warnings(ours)
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
+    view = replace(view, moved=tuple(moved), expiring=certificate_use.urgent(ours))
     if asked is None:
         return view
     return replace(view, stores_lost=tuple(asked.stores_lost), group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
+
+
+def _answer_of(member: admin_pb2.MemberStatus, known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> _Answer | None:
+    """The member's own answer, or else that at its address, unless another member has moved there."""
+    ours = {one.status.node_id: one for one in answers.values() if one.status and one.status.cluster_id == known.cluster_id}
+    if member.incarnation in ours:
+        return ours[member.incarnation]
+    there = answers.get(member.admin)
+    if there is not None and there.status is not None and there.status.node_id in [one.incarnation for one in known.members]:
+        return _Answer(member.admin, None, None, f"node {there.status.name} has this address now")
+    return there
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
@@ -315,6 +333,8 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
         else:
             why = f"a node of another cluster, {answer.status.cluster_id}, has this address"
     told = {name: getattr(member, name) for name in _MEMBER} | {name: getattr(status, name) for name in _STATUS}
+    if answer is not None and answer.members is not None and answer.members.own.peer and status.node_id == member.incarnation:
+        told |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
     return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=member.lag if led else None)
 
 
@@ -326,12 +346,13 @@ def judge(view: ClusterView) -> Verdict:
         return judge_silence(view.silent_at, is_further=view.group > 1)
     problems = [*_of_quorum(view)]
     down = bool(problems)
+    problems += [_has_moved(node, view) for node in view.nodes if node.name in view.moved]
     for node in view.voters:
         problems += _of_voter(node, view.leader)
     problems += _of_volumes(view)
     if len(view.voters) < 3 or not len(view.voters) % 2:
         problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
-    problems += [certificate_use.expiring(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
+    problems += view.expiring
     problems += view.wrong_clocks
     if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
         text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
@@ -379,6 +400,8 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
         if silent
         else "wait a few seconds for an election, then check the network between the nodes"
     )
+    if view.moved:
+        advice = _reconnect(view)
     if not view.leader:
         yield Problem(
             Kind.NO_LEADER, "", f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}", advice
@@ -387,6 +410,18 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
         yield Problem(
             Kind.NO_MAJORITY, "", f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}", advice
         )
+
+
+def _has_moved(node: NodeView, view: ClusterView) -> Problem:
+    text = f"{node.name} is at {node.client} now, and the cluster knows it at another address"
+    return Problem(Kind.NODE_MOVED, node.name, text, _reconnect(view))
+
+
+def _reconnect(view: ClusterView) -> str:
+    if view.group > FIRST:
+        return "this Raft group finds its nodes by itself once the first group has"
+    nodes = ",".join(node.client if node.answers else f"ADDRESS-OF-{node.name}" for node in view.nodes)
+    return f"run `keelfs cluster reconnect {nodes}`"
 
 
 def _start(names: str) -> str:

@@ -7,6 +7,7 @@ Each node adds and promotes itself. The node that leads the group removes others
   name copies the source's group instead.
 - A node that has lost the group's directory replaces its own former member, unless that is reachable.
 - A node that the group has removed sets its directory aside. It joins again if it is still wanted.
+- A group learns from the first group where to look for nodes that have new addresses.
 """
 
 from __future__ import annotations
@@ -173,6 +174,8 @@ class GroupKeeper(threading.Thread):
             return True
         seen = self._own.members()
         self._last_leader = seen.leader
+        if moved := group_rules.moved(self._group, self._first.layout.members, seen):
+            self._own.introduce(moved)
         if self.process is not None and self._group in self._first.layout.groups and not self._keep_members(seen):
             return False
         if (heir := self._handover.due(seen, time.monotonic())) is not None:

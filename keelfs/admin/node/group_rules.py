@@ -22,11 +22,14 @@ from typing import TYPE_CHECKING, Final
 from keelfs.admin.node.cluster_view import LAG_MAX
 from keelfs.admin.node.joining import CLOSE, find
 from keelfs.base.retry import RetryPolicy
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.metaserver.groups.addresses import shifted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from keelfs.protos import admin_pb2
+    from keelfs.raft.membership import Member
 
 STEADY_S: Final = 10.0
 CHOSEN_S: Final = 900.0
@@ -49,6 +52,14 @@ def surplus(nodes: Sequence[str], first: Mapping[str, bool], led: admin_pb2.Memb
         if is_complete and one.name in first and (one.name not in members or one.voter > members[one.name]):
             return one.name
     return ""
+
+
+def moved(group: int, first: Sequence[Member], seen: admin_pb2.MembersReply) -> dict[str, str]:
+    """The peer addresses of the group's unreachable members that the first group knows at another address."""
+    there = {one.name: shifted(one.peer, FIRST, group) for one in first}
+    return {
+        one.name: there[one.name] for one in seen.members if not one.reachable and there.get(one.name, one.peer) != one.peer
+    }
 
 
 def counts(name: str, led: admin_pb2.MembersReply) -> bool:

@@ -8,8 +8,8 @@ Rules:
 - `cluster init`, `cluster add` and `cluster image restore` write it once, atomically and durably. Users may edit it while the
   node is down; errors are reported by key.
 - Flags of `keelfs server` override it, and it overrides the site's settings.
-- The address given to others (`told_*`) is the advertised one, or else the listen address. The cluster's log has it too, since
-  the node was added: to change it, remove the node and add it again.
+- The address given to others (`told_*`) is the advertised one, or else the listen address. The node announces it to the other
+  nodes, and the leader records a new one in the log.
 - No secrets: paths of keys, never keys.
 """
 

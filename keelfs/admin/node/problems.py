@@ -12,6 +12,7 @@ class Kind(enum.StrEnum):
     NO_LEADER = "no-leader"
     NO_MAJORITY = "no-majority"
     NODE_SILENT = "node-silent"
+    NODE_MOVED = "node-moved"
     NODE_WRONG_DATA = "node-wrong-data"
     NODE_DISCONNECTED = "node-disconnected"
     NODE_BEHIND = "node-behind"

@@ -50,6 +50,7 @@ class Fate(enum.Enum):
 class Effort(enum.Enum):
     """How a claim was requested, and from which owners it may take objects."""
 
+    UPDATE = frozenset[Fate]()
     BY_ITSELF = frozenset({Fate.GONE})
     ASKED = frozenset({Fate.GONE, Fate.SILENT})
     FORCED = frozenset(Fate)

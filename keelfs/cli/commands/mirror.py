@@ -374,14 +374,14 @@ def _question(reply: changelog_pb2.MirrorStatusReply, *, force: bool) -> str:
 
 
 def follow(
-    source: Annotated[str, typer.Option(help="Promoted cluster: keel:// URL or host:port of a node.")],
+    source: Annotated[str, typer.Option(help="The source, or the promoted cluster: keel:// URL or host:port of a node.")],
     server: ServerArgument = "",
     source_admin: Annotated[
         str, typer.Option(help="Address for administration of the source, if it is not its port + 1.")
     ] = "",
     admin_at: AdminOption = "",
 ) -> None:
-    """Let a mirror follow the cluster that has replaced its source."""
+    """Let a mirror follow its source to new addresses, or follow the cluster that has replaced it."""
     from keelfs.admin.mirror import mirrored_groups
     from keelfs.admin.node import groups
 

@@ -6,7 +6,7 @@ import contextlib
 import errno
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
@@ -23,7 +23,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands.cache_options import CacheOptions
 from keelfs.cli.commands.shared_options import LogOptions, MetricsOption
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.mounted import MountRecord, log_path, socket_path, state_path, statistics_socket_path
+from keelfs.config.mounted import MountRecord, log_path, node_note, socket_path, state_path, statistics_socket_path
 from keelfs.config.settings import settings, token_environment
 
 if TYPE_CHECKING:
@@ -199,7 +199,7 @@ def mount(
             node=reads.prefer_node or defaults.prefer_node,
             squash=users.parsed(),
             driver=driver or defaults.driver,
-            access=defaults.access(parsed.addresses),
+            access=replace(defaults.access(parsed.addresses), note=node_note(mountpoint, parsed)),
             keys=defaults.key_source(),
             status_socket=socket_path(mountpoint),
             version=__version__,
@@ -237,6 +237,7 @@ def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, atta
         code = HeldMount(config, _run, ready, on_ready).hold(state, attach=attach, fuse_fd=fuse_fd)
     if not code:  # otherwise the record tells `keelfs umount` that not everything was stored
         record.remove()
+        node_note(config.mountpoint, config.url).remove_if_needless()
     return code
 
 

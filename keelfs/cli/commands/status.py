@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
-from keelfs.config.target import server_admin_addresses
+from keelfs.config.target import noted_admin_addresses, server_admin_addresses
 from keelfs.protos import admin_pb2
 from keelfs.tls.certificate_expiry import date
 
@@ -127,6 +127,7 @@ def status(
 ) -> None:
     """Show the health of a server or cluster, its nodes and its mounts."""
     addresses = server_admin_addresses(server, admin_at)
+    addresses += tuple([at for at in noted_admin_addresses(server) if not admin_at and at not in addresses])
     try:
         view = cluster_view.look_at_groups(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server))
     except ClientError as error:
@@ -148,9 +149,9 @@ def status(
         else:
             _show_groups(view, verdict, replies)
         return
-    silent = {node.admin for node in view.nodes if not node.answers}  # asking one of these first would cost a long timeout
+    answering = {node.admin for node in view.nodes if node.answers}  # asking another one first could cost a long timeout
     leading = {node.admin for node in view.nodes if node.name == view.leader}  # only the leader knows the sessions
-    with admin(sorted(addresses, key=lambda at: (at in silent, at not in leading)), target=server) as client:
+    with admin(sorted(addresses, key=lambda at: (at not in answering, at not in leading)), target=server) as client:
         reply = client.status()
     if as_json:
         emit_json(describe(view, verdict, reply))

@@ -39,6 +39,7 @@ from keelfs.protocol.client_stream import ClientStream
 
 COMPLAINT_S: Final = 10.0  # minimum interval between log messages about certificates and similar problems
 DENIALS: Final = 3  # some two seconds, so that a token that comes slightly late costs no session
+_MOVED: Final = "no node answers; if all have new addresses, write those into this file"
 
 _log = get_logger(__name__)
 
@@ -334,6 +335,9 @@ class Connector:
         """Log what has to be fixed before a connection is possible: only when it changes, and not too often."""
         if failed.end is StreamEnd.LOST:
             _log.debug("no node accepts the session", url=str(self._url), why=str(failed))
+            if (note := self._dialer.access.note) is not None and not failed.may_pass and self._complaint != _MOVED:
+                self._complaint = _MOVED
+                _log.info(_MOVED, file=str(note.path))
             return
         why, now_s = self._why(failed), self._clock.time()
         if why != self._complaint and now_s - self._complained_s >= COMPLAINT_S:

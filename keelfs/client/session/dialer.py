@@ -3,6 +3,7 @@
    search():  the address that worked last ──refused, with a hint──> the hint ──> attached
               no answer yet, after stagger_s, or refused ──────────> the next address beside it
 
+- If no node serves, a mount tries the addresses in its note (node_note.py). There only the cluster that it has used answers.
 - A client that spreads tries the nodes in the order of their rank. After a failure, it tries its standby's node first.
 - Attempts overlap, so that an address that never answers costs `stagger_s` and not a timeout. The first attempt to attach wins;
   the others are cancelled.
@@ -28,6 +29,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
+from keelfs.client.session.node_note import Whereabouts
 from keelfs.client.session.placement import LEADER, Placement
 from keelfs.client.session.redial import LEARNED_MAX, Endpoints, Round
 from keelfs.client.session.standby import Standby
@@ -119,6 +121,8 @@ class Dialer:
         self._has_groups = False  # a node has sent a referral
         self._is_referred_away = False  # by the Raft group in use
         self._ttl_s = 0.0
+        self._own_note = access.note if access.owns_note else None
+        self._cluster = ""  # as in the last Attached
         self.crowd_s = 0.0  # how much longer an answer may take because of the cluster's other sessions
 
     @property
@@ -138,6 +142,8 @@ class Dialer:
         if found := self._usable(texts):
             self._endpoints.learn(found)
             self.placement.nodes = tuple(found[:LEARNED_MAX])
+        if self._own_note is not None and self._current is not None:
+            self._own_note.keep(Whereabouts(self._cluster, tuple(map(str, self.placement.nodes or [self._current]))))
 
     def _usable(self, texts: Iterable[str]) -> list[Address]:
         found = []
@@ -162,13 +168,35 @@ class Dialer:
         """Try every node, starting with `first`. `others_only`: look for another leader than the node in use. `last`: the
         stream that has ended, if `first` is its node. Raises NotFound."""
         is_first = not self.placement.session
-        found = await self._search(first, others_only, last)
+        try:
+            found = await self._search(first, others_only, last)
+        except NotFound as failed:
+            if others_only or failed.verdict is not None:
+                raise
+            found = await self._search_noted(failed)
         self._use(found)
         if is_first:
             found = await self._settle(found)
             if self.placement.names_no_node(found.address):
                 nodes = ", ".join(map(str, self.placement.nodes))
                 _log.warning("the preferred node is unknown, so another one serves; prefer one of these addresses", nodes=nodes)
+        return found
+
+    async def _search_noted(self, failed: NotFound) -> Found:
+        """Try those addresses in the note that have not just failed. Raises NotFound."""
+        if (note := self.access.note) is None or not (self._own_note or self._cluster):
+            raise failed
+        noted, tried = await asyncio.to_thread(note.read), {address for address, _ in failed.failures}
+        nodes = [address for address in self._usable(noted.nodes) if address not in tried]
+        if not nodes or not (cluster := self._cluster or noted.cluster):
+            raise failed
+        try:
+            found = await self._search(None, False, None, Whereabouts(cluster, tuple(map(str, nodes))))
+        except NotFound as further:
+            raise NotFound([*failed.failures, *further.failures]) from None
+        _log.warning(
+            "no node in the URL answers, but a noted one does; update the URL", url=str(note.url), node=str(found.address)
+        )
         return found
 
     async def better_node(self) -> Address | None:
@@ -224,13 +252,15 @@ class Dialer:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
         self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
-        self._is_referred_away = False
+        self._is_referred_away, self._cluster = False, attached.cluster
         self._endpoints.prefer(found.address)
         self.learn(attached.addresses, attached.sessions)
         placement.session, placement.is_snapshot = attached.session, bool(attached.snapshot)
         placement.leader = next(iter(self._usable([attached.leader])), None)
 
-    async def _search(self, first: Address | None, others_only: bool, last: ClientStream | None) -> Found:
+    async def _search(
+        self, first: Address | None, others_only: bool, last: ClientStream | None, noted: Whereabouts | None = None
+    ) -> Found:
         attach, avoid = self._attach(), self._current if others_only else None
         if others_only:  # another address may lead to the leader in use, which then refuses this number
             attach.any_node, attach.search = False, self._current_search
@@ -239,6 +269,8 @@ class Dialer:
             ranked.sort(key=lambda address: address != standby)
         order = [address for address in (*ranked, *self.placement.guessed(self._endpoints.all)) if address != avoid]
         base_s = self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s
+        if noted is not None:
+            attach.cluster, order = noted.cluster, self._usable(noted.nodes)
         turn = Round([first, *order] if first is not None and first != avoid else order)
         attempts: dict[asyncio.Task[Found], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []

@@ -20,6 +20,7 @@ import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Protocol, Self, TypedDict, Unpack
 
 from keelfs.base.clock import Clock, LoopClock
@@ -180,8 +181,8 @@ class MetaClient:
         one is down. Raises ClientError."""
         dialer = self.dialer
         url = VolumeUrl(tuple(dict.fromkeys((*self.url.addresses, *dialer.placement.nodes, *others))), volume)
-        node = dialer.placement.wish
-        return await connect(url, self._name, access=dialer.access, options=self._options, router=self._make_router, node=node)
+        node, access = dialer.placement.wish, replace(dialer.access, owns_note=False)
+        return await connect(url, self._name, access=access, options=self._options, router=self._make_router, node=node)
 
     async def close(self) -> None:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""

@@ -26,7 +26,8 @@ _WHAT_NEXT: Final = {
     StreamEnd.NO_GRANT: "",
     StreamEnd.FULL: "",
     StreamEnd.STALLED: "",
-    StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right?",
+    StreamEnd.LOST: "Is the server running (`keelfs status {url}`), and are the addresses right? "
+    "If nodes were replaced or have moved, name the present ones.",
     StreamEnd.DENIED: "Check the credentials: --tls-cert and --tls-ca must belong to this cluster, and to its current CA.",
     StreamEnd.INCOMPATIBLE: "Use the same release of keelfs on both sides, and the server's client port in the URL.",
 }

@@ -18,6 +18,7 @@ from typing import Final
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.client.session.node_note import NodeNote
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import Address
 
@@ -117,6 +118,8 @@ class Access:
     tls: TlsContext | None = None
     insecure: bool = False  # allow plain text beyond loopback addresses
     token: TokenSource | None = None
+    note: NodeNote | None = None  # of a mount
+    owns_note: bool = True  # False for its attached volumes, which may be in other Raft groups
 
     def __post_init__(self) -> None:
         if self.token is not None and self.tls is None:

@@ -35,7 +35,7 @@ from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster import chosen, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
-from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorStore, Result, TurnMirror
+from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -45,7 +45,7 @@ from keelfs.core.write_buffer import RecordingBuffer
 VERSION: Final = 1
 
 #: Operations that read or write the mirror's key or the ownership of the data.
-_OF_OWNERS: Final = (EndMirror, TurnMirror, MirrorStore, MirrorRecord)
+_OF_OWNERS: Final = (EndMirror, TurnMirror, MirrorStore, MirrorSource, MirrorRecord)
 
 _FIXED: Final = struct.Struct(f">BQ{DIGEST_BYTES}sq")
 
@@ -247,6 +247,15 @@ def keep(txn: WriteTxn, op: MirrorStore) -> Result:
     else:
         store = at.store._replace(index=op.index, now_ns=op.now_ns, whole=True)
     txn.put(keys.MIRROR, encode(at._replace(store=store)))
+    return Result(count=1)
+
+
+def relocate(txn: WriteTxn, op: MirrorSource) -> Result:
+    """Record new addresses of the source. Raises FsError (ESTALE) unless this is a mirror of that cluster."""
+    at = find(txn)
+    if at is None or at.cluster != op.cluster:
+        raise FsError(errno.ESTALE, f"this is not a mirror of cluster {op.cluster}")
+    txn.put(keys.MIRROR, encode(at._replace(source=op.source)))
     return Result(count=1)
 
 

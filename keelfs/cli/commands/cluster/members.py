@@ -1,4 +1,4 @@
-"""`keelfs cluster promote|remove|transfer|finalize`: changes of a running cluster."""
+"""`keelfs cluster promote|remove|transfer|reconnect|finalize`: changes of a running cluster."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ from typing import Annotated, Final
 
 import typer
 
-from keelfs.admin_client import asked
+from keelfs.admin_client import admin, asked
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.commands.shared_options import AdminOption, ServerArgument
+from keelfs.config.target import server_admin_addresses
 
 _TOLD_S: Final = 5.0
 _POLL_S: Final = 0.05
@@ -76,6 +77,26 @@ def transfer(
             time.sleep(_POLL_S)
             reply = client.members()
     say(f"node {reply.leader} leads" if reply.leader else "leadership was transferred")
+
+
+def reconnect(
+    server: Annotated[str, typer.Argument(metavar="SERVER", help="The present addresses of all nodes, separated by commas.")],
+    timeout: Annotated[str, typer.Option(help="How long to wait for the nodes.")] = "1m",
+    admin_at: AdminOption = "",
+) -> None:
+    """Let nodes that have new addresses find each other. No data is lost."""
+    from keelfs.admin.node import cluster_view, reconnecting
+
+    addresses, timeout_s = server_admin_addresses(server, admin_at), parse_duration(timeout)
+    view = reconnecting.reconnect(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server), timeout_s)
+    say(f"the cluster is at {','.join(node.client for node in view.nodes)}; use that in the URLs of mounts")
+    failures = [f"node {node.name} was not found: {node.why}" for node in view.nodes if not node.answers]
+    with admin(view.leader_first, target=server) as client:
+        failures += [f"a store may still name the old addresses: {one}" for one in reconnecting.update_records(client)]
+        for one in client.mirrors():
+            say(f"if the mirror at {one.source} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
+    if failures:
+        raise ClientError("\n".join([*failures, "correct that, and repeat the command"]), exit_code=ExitCode.PARTIAL)
 
 
 def finalize(server: ServerArgument = "", admin_at: AdminOption = "") -> None:

@@ -1,0 +1,90 @@
+"""A mount's note of where its cluster is: a file that outlives the process and a reboot.
+
+    {"url": "keel://10.0.0.1:7420/team", "cluster": "...", "nodes": ["10.0.0.4:7420", "10.0.0.5:7420"]}
+
+The mount writes it when the nodes change, and reads it whenever no other address answers (dialer.py). So it finds its cluster
+after all nodes in its URL have been replaced, and an operator can give a running mount new addresses by editing the file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from keelfs.base.directory_syncs import make_directory, sync_directory
+from keelfs.base.log import get_logger
+from keelfs.client.session.redial import LEARNED_MAX
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from keelfs.client.volume_url import VolumeUrl
+
+_log = get_logger(__name__)
+
+_BYTES_MAX: Final = 64 << 10
+
+
+class Whereabouts(NamedTuple):
+    """`cluster` is as in Attached, and `nodes` are client addresses."""
+
+    cluster: str = ""
+    nodes: tuple[str, ...] = ()
+
+
+class NodeNote:
+    """The note of the mount of `url`."""
+
+    def __init__(self, path: Path, url: VolumeUrl) -> None:
+        self.path: Final = path
+        self.url: Final = url
+        self._kept = Whereabouts()
+        self._complaint = ""
+        self._writer = ThreadPoolExecutor(1, "note")  # one, so that the newest list is written last
+
+    def read(self) -> Whereabouts:
+        """Empty if the file is missing or invalid, or about another URL. Blocks."""
+        try:
+            with self.path.open("rb") as file:
+                found = json.loads(file.read(_BYTES_MAX))
+            if not isinstance(found["nodes"], list):
+                raise TypeError("'nodes' is not a list")
+            if found["url"] == str(self.url):
+                return Whereabouts(str(found["cluster"]), tuple(map(str, found["nodes"][:LEARNED_MAX])))
+        except FileNotFoundError:
+            pass
+        except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
+            if self._complaint != repr(error):
+                self._complaint = repr(error)
+                _log.warning("the note of the cluster's nodes cannot be read", path=str(self.path), why=self._complaint)
+        return Whereabouts()
+
+    def keep(self, now: Whereabouts) -> None:
+        """Write the note in the background, if it has changed."""
+        if now != self._kept:
+            self._kept = now
+            self._writer.submit(self._write, now)
+
+    def remove_if_needless(self) -> None:
+        """After an unmount: remove a note that says no more than the URL."""
+        if set(self.read().nodes) <= set(map(str, self.url.addresses)):
+            with contextlib.suppress(OSError):
+                self.path.unlink()
+
+    def _write(self, now: Whereabouts) -> None:
+        if now == self.read():
+            return
+        draft = self.path.with_suffix(".new")
+        try:
+            make_directory(self.path.parent)
+            with draft.open("w") as file:
+                file.write(json.dumps({"url": str(self.url), **now._asdict()}, indent=1) + "\n")
+                file.flush()
+                os.fsync(file.fileno())
+            draft.replace(self.path)
+            sync_directory(self.path.parent)
+        except OSError as error:
+            _log.info("the cluster's nodes cannot be noted, so the next start needs one of those in the URL", why=str(error))
