@@ -70,11 +70,11 @@ async def logged(watch: CertificateWatch, later_s: float = 0) -> str:
 
 async def test_the_warning_is_repeated_until_the_renewal(site: Site, ann: Watched) -> None:
     meta, watch = ann
-    times = (-2 * 86400, 0, 60, REMIND_S + 60)
+    times = (-85 * 86400, 0, 60, REMIND_S + 60)
     assert ["expires on" in await logged(watch, later_s) for later_s in times] == [False, True, False, True]
     [before] = (await status(site)).sessions
     assert before.certificate_expiring
-    renew(site.certs / "ann.crt", days=8)
+    renew(site.certs / "ann.crt", days=92)
     await logged(watch)
     await until(lambda: meta.attachment.certificate_expires_s > before.certificate_expires_s)
     assert "expires on" not in await logged(watch, 3 * REMIND_S)

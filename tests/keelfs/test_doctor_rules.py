@@ -34,7 +34,7 @@ BACKUP = VolumeBackup("v", 3600, NOW, 10, False, "")
 FUSE = f.Fuse(47, WANTED)
 ALIVE = f.Liveness("/a b", "keel://h/v", 0, 53, 77)
 STATE = f.MountState("1", "1")
-CERTIFICATE = f.Certificate("node n1", "CA", NOW - DAY, NOW + 8 * DAY, NOW, hosts=("*.example.org",), used_at="N1.example.org")
+CERTIFICATE = f.Certificate("node n1", "CA", NOW - DAY, NOW + 91 * DAY, NOW, hosts=("*.example.org",), used_at="N1.example.org")
 GRANT = Grant("team", Role.MOUNT, "v", b"team")
 PORT = f.Port("client", "h:1", True, 0.001)
 
@@ -84,7 +84,7 @@ CASES = (
     (replace(STATE, requests_waiting=2, longest_wait_ms=30_000), "requests", "problem", "2 requests wait"),
     (replace(STATE, errors=1), "requests", "warning", "1 request has failed"),
     (replace(STATE, version="0"), "mount-version", "warning", "runs 0"),
-    (replace(CERTIFICATE, expires_s=NOW + 6 * DAY), "certificate", "warning", "keelfs cluster certs renew"),
+    (replace(CERTIFICATE, expires_s=NOW + 89 * DAY), "certificate", "warning", "keelfs cluster certs renew"),
     (replace(CERTIFICATE, expires_s=NOW), "certificate", "problem", "expired"),
     (replace(CERTIFICATE, starts_s=NOW + 1), "certificate", "problem", "set the clock"),
     (replace(CERTIFICATE, is_trusted=False), "certificate", "problem", "not in the CA file"),

@@ -295,7 +295,7 @@ def _answer_of(member: admin_pb2.MemberStatus, known: admin_pb2.MembersReply, an
     if member.incarnation in ours:
         return ours[member.incarnation]
     there = answers.get(member.admin)
-    if there is not None and there.status is not None and there.status.node_id in [one.incarnation for one in known.members]:
+    if there is not None and there.status is not None and any(ours.get(one.incarnation) is there for one in known.members):
         return _Answer(member.admin, None, None, f"node {there.status.name} has this address now")
     return there
 
