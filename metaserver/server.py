@@ -104,6 +104,11 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
         case StoreBusy():
             end = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
             return ServerError(f"a server runs there already: {error}; {end}", ServerExitCode.DATA)
+        case StoreError() | PermissionError() if os.strerror(errno.EACCES) in str(error):
+            why = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
+            chown = f"chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
+            advice = f"if root has left files there, run as root: {chown}"
+            return ServerError(f"the data directory cannot be used: {why}; {advice}", ServerExitCode.DATA)
         case StoreError():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
@@ -111,12 +116,6 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
             return ServerError(f"cannot listen on {where} (--peer): {error.strerror or error}", ServerExitCode.ADDRESS)
         case OSError() if error.errno in (errno.EBUSY, errno.EAGAIN):
             return ServerError(f"the data directory {config.data_dir} is in use by another server", ServerExitCode.DATA)
-        case PermissionError():
-            advice = (
-                f"if root has left files there, run as root: chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
-            )
-            why = f"{error.filename or config.data_dir}: {error.strerror}; {advice}"
-            return ServerError(f"the data directory cannot be used: {why}", ServerExitCode.DATA)
         case OSError():
             name = error.filename or config.data_dir
             return ServerError(f"the data directory cannot be used: {name}: {error.strerror or error}", ServerExitCode.DATA)
