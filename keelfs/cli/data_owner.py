@@ -1,8 +1,8 @@
 """Keeps a data directory usable for its owner when root runs a command on it.
 
 The command keeps root's rights, because it may need keys and credentials that only root can read. Afterwards the owner gets
-the files that it has created. The owner can change the directory meanwhile, so no symbolic link is followed, and no file with a
-second name is given away.
+the files that it has created. The owner can change the directory meanwhile, so no symbolic link is followed, and no file is
+given away that has a second name, or that is older and was only renamed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import contextlib
 import os
 import shlex
 import stat
-from typing import TYPE_CHECKING
+import time
+from typing import TYPE_CHECKING, Final
 
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
@@ -19,6 +20,9 @@ from keelfs.base.errors import ClientError
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
+
+#: File systems take times from a coarser clock, and some keep only seconds.
+_COARSE_S: Final = 2.0
 
 
 @contextlib.contextmanager
@@ -32,6 +36,7 @@ def kept_for_owner(data: Path) -> Iterator[None]:
         return
     advice = f"chown -R {owner.st_uid}:{owner.st_gid} {shlex.quote(os.fspath(data))}"
     before = {path for path, _ in _of_root(data)}  # root may have put secrets there
+    since_s = time.time() - _COARSE_S
     if before:
         say(f"{min(before)} belongs to root, unlike {data}; if the server cannot use it, run: {advice}")
     try:
@@ -39,7 +44,7 @@ def kept_for_owner(data: Path) -> Iterator[None]:
     finally:
         try:
             for path, fd in _of_root(data):
-                if path not in before:
+                if path not in before and os.fstat(fd).st_mtime >= since_s:
                     os.chown(f"/proc/self/fd/{fd}", owner.st_uid, owner.st_gid)
         except OSError as error:
             raise ClientError(f"new files in {data} still belong to root: {error.strerror}; run: {advice}") from error

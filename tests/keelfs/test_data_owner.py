@@ -59,3 +59,11 @@ def test_the_owner_gets_no_older_file_and_nothing_through_links(home: Path, caps
         (home / "name").hardlink_to(secrets / "two")
     assert owners(secrets) == owners(home / "older") == {(0, 0)}
     assert f"chown -R {USER}:{GROUP} {home}" in capsys.readouterr().err
+
+
+def test_the_owner_gets_no_older_file_by_renaming_it_meanwhile(home: Path) -> None:
+    (secret := home / "secret").touch()
+    os.utime(secret, (0, 0))
+    with kept_for_owner(home):
+        renamed = secret.rename(home / "new")
+    assert owners(renamed) == {(0, 0)}

@@ -4,8 +4,9 @@ The store records the owner (keelfs/objects/ownership.py). When that is another 
 record:
 
     lives     it still has the volume in this store, or its answer is unclear: the objects stay its own, unless --force is given
-    gone      a different cluster answers, or the volume was replaced, destroyed or moved: the objects are adopted
-    silent    nothing answers: only an explicit command adopts the objects, because the cluster may be restarting
+    gone      its successor answers, or the volume was replaced, destroyed or moved: the objects are adopted
+    silent    nothing answers, or an unrelated cluster does: only an explicit command adopts the objects, because the cluster
+              may be restarting, or have new addresses
 
 So a restore after a total loss needs no extra steps, and a running cluster does not lose its objects by mistake.
 """
@@ -249,14 +250,16 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
         with admin(address, timeout_s=_ASK_S) as client:
             cluster = client.members().cluster_id
             is_there = True  # also under another id, if it has Raft groups: a volume keeps its owner's id when it moves
+            candidates = _candidates(client, owner)
             if cluster != owner.cluster and not client.groups():
-                return _GONE
-            for group, volume in _candidates(client, owner):
+                return _GONE if candidates else _SILENT
+            for group, volume in candidates:
                 standing = group.mirror_status()
                 is_owned = (volume.owner or cluster) == owner.cluster and not (standing.mirrors or standing.replaced_by)
                 if is_owned and may_have_data_in(store, volume):
                     return _LIVES
-            return _GONE
+            is_related = candidates or any(one.members().cluster_id == owner.cluster for one in client.each_group().values())
+            return _GONE if is_related else _SILENT
     except ClientError as error:
         if is_there or error.exit_code != ExitCode.UNAVAILABLE:
             return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}")
