@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from keelfs.protos import changelog_pb2 as _changelog_pb2
 from keelfs.protos import raft_pb2 as _raft_pb2
 import builtins as _builtins
 import sys
@@ -840,6 +841,7 @@ class StatusReply(_message.Message):
     SLOWEST_RECALL_CLIENT_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     CATALOG_BEHIND_MS_FIELD_NUMBER: _builtins.int
+    MIRRORS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     cluster_id: _builtins.str
     node_id: _builtins.str
@@ -872,7 +874,7 @@ class StatusReply(_message.Message):
     """that issued this node's certificate; empty without TLS"""
     certificate_expires_s: _builtins.int
     certificate_expiring: _builtins.bool
-    """when it or its CA expires; whether that is within a week"""
+    """when it or its CA expires; whether that is within 90 days"""
     directories_leased: _builtins.int
     """mounts hold them exclusively; this and the next three only at the leader, since it leads"""
     leases_recalled: _builtins.int
@@ -930,6 +932,10 @@ class StatusReply(_message.Message):
     def set_aside(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetAsideFile]:
         """the newest that mounts have reported to this leader"""
 
+    @_builtins.property
+    def mirrors(self) -> _containers.RepeatedCompositeFieldContainer[_changelog_pb2.KnownMirror]:
+        """of this Raft group; only the leader knows their newest reports"""
+
     def __init__(
         self,
         *,
@@ -981,10 +987,11 @@ class StatusReply(_message.Message):
         slowest_recall_client: _builtins.str = ...,
         group: _builtins.int = ...,
         catalog_behind_ms: _builtins.int = ...,
+        mirrors: _abc.Iterable[_changelog_pb2.KnownMirror] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1027,6 +1034,7 @@ class BackupStatus(_message.Message):
     SINCE_S_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    HAS_STATE_FIELD_NUMBER: _builtins.int
     REHEARSED_S_FIELD_NUMBER: _builtins.int
     REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
@@ -1040,6 +1048,8 @@ class BackupStatus(_message.Message):
     """the age of the oldest change that the store lacks; at most that of the leadership"""
     error: _builtins.str
     """why the last attempt to write failed; empty = it did not"""
+    has_state: _builtins.bool
+    """the leader has found or written a complete state in the store; otherwise `lag_ms` says little"""
     rehearsed_s: _builtins.int
     """0 = never"""
     rehearsal_error: _builtins.str
@@ -1055,13 +1065,14 @@ class BackupStatus(_message.Message):
         since_s: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         error: _builtins.str = ...,
+        has_state: _builtins.bool = ...,
         rehearsed_s: _builtins.int = ...,
         rehearsal_error: _builtins.str = ...,
         rehearsal_warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2501,11 +2512,14 @@ class BackupSettings(_message.Message):
     STORE_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
     GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_FORMER_FIELD_NUMBER: _builtins.int
     is_set: _builtins.bool
     """they were set up, or turned off"""
     archive: _builtins.str
     store: _builtins.str
     secret: _builtins.bytes
+    has_ended_former: _builtins.bool
+    """of SetBackups: the former archive was this cluster's, and says now that it has ended"""
     @_builtins.property
     def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """of SetBackups: the Raft groups that have not confirmed the change"""
@@ -2518,10 +2532,11 @@ class BackupSettings(_message.Message):
         store: _builtins.str = ...,
         secret: _builtins.bytes = ...,
         groups_behind: _abc.Iterable[_builtins.int] | None = ...,
+        has_ended_former: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "has_ended_former", b"has_ended_former", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2644,19 +2659,22 @@ class NoteRehearsalRequest(_message.Message):
     ARCHIVE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    NEEDS_BASE_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     error: _builtins.str
     warning: _builtins.str
+    needs_base: _builtins.bool
     def __init__(
         self,
         *,
         archive: _builtins.str = ...,
         error: _builtins.str = ...,
         warning: _builtins.str = ...,
+        needs_base: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "needs_base", b"needs_base", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2925,6 +2943,7 @@ class MembersReply(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     CHOSEN_FIELD_NUMBER: _builtins.int
+    OWN_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     leader: _builtins.str
     term: _builtins.int
@@ -2935,6 +2954,10 @@ class MembersReply(_message.Message):
     """an operator has chosen this node as the leader of this term"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberStatus]: ...
+    @_builtins.property
+    def own(self) -> Global___Addresses:
+        """where the answering node is now; `members` has what the log says"""
+
     def __init__(
         self,
         *,
@@ -2945,14 +2968,80 @@ class MembersReply(_message.Message):
         members: _abc.Iterable[Global___MemberStatus] | None = ...,
         group: _builtins.int = ...,
         chosen: _builtins.bool = ...,
+        own: Global___Addresses | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["own", b"own"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "cluster_id", b"cluster_id", "group", b"group", "leader", b"leader", "members", b"members", "name", b"name", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "cluster_id", b"cluster_id", "group", b"group", "leader", b"leader", "members", b"members", "name", b"name", "own", b"own", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___MembersReply: _TypeAlias = MembersReply  # noqa: Y015
+
+@_typing.final
+class Addresses(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    ADMIN_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    client: _builtins.str
+    admin: _builtins.str
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        client: _builtins.str = ...,
+        admin: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "client", b"client", "peer", b"peer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Addresses: _TypeAlias = Addresses  # noqa: Y015
+
+@_typing.final
+class IntroduceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class PeersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    PEERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def peers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        peers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peers", b"peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___IntroduceRequest: _TypeAlias = IntroduceRequest  # noqa: Y015
 
 @_typing.final
 class MemberStatus(_message.Message):

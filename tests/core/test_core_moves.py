@@ -17,6 +17,7 @@ from keelfs.core import entry as e
 from keelfs.core.cluster import catalog, mirror, moves, succession
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import ROOT, Item
+from keelfs.core.errors import CorruptState
 from keelfs.core.model import Limits
 from keelfs.core.ops import receive_volume, sweep
 from keelfs.core.ops.leave_volume import Leave
@@ -326,6 +327,25 @@ async def test_a_copy_is_discarded_if_the_volume_may_be_in_a_third_group_or_the_
     assert cluster.move_in(target).phase is Phase.GONE
 
 
+async def test_a_volume_between_two_groups_of_a_promoted_mirror_gets_the_mirrors_store() -> None:
+    """It kept only the source's store, which may be lost."""
+    cluster = Cluster(6, steps=0)
+    cluster.busy, cluster.check = False, lambda: None  # type: ignore[method-assign]
+    cluster.groups[2].now_ns += SECOND  # so that the simulation does not expect equal keys
+    cluster.load.world.serve(e.SetVolume(cluster.volume, '{"store":"file:///lost"}'))
+
+    def promote() -> None:
+        for group in cluster.groups.values():
+            group.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 0, "source", "")))
+            assert not group.serve(e.EndMirror(store="file:///own", whole=True)).errno
+
+    once_at(cluster, Receive.ACTIVATE, promote)
+    await cluster.move()
+    settings = reads.volume_by_name(cluster.groups[2].txn, "vol").settings_json
+    assert '"far_store":"file:///lost"' in settings
+    assert '"store":"file:///own"' in settings
+
+
 @pytest.mark.parametrize("ahead_ns", [30 * DAY_NS, -30 * DAY_NS])
 async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ahead_ns: int) -> None:
     cluster = Cluster(1, steps=0)
@@ -406,6 +426,13 @@ async def test_a_damaged_record_freezes_the_volume_until_it_is_repaired() -> Non
     for op in steps(plan(target.txn).changes):
         assert not target.serve(op).errno
     assert not world.send(e.MkDir(world.root, b"new", 0o755, 0, ROOT)).errno
+
+
+def test_a_record_with_a_key_that_is_too_long_is_damaged() -> None:
+    longest = moves.Move(dropped="00" * moves.KEY_BYTES_MAX)
+    assert moves.decode(moves.encode(longest)) == longest
+    with pytest.raises(CorruptState, match="too long"):
+        moves.decode(moves.encode(replace(longest, dropped=longest.dropped + "00")))
 
 
 async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() -> None:

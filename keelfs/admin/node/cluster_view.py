@@ -4,13 +4,15 @@ Every member is asked directly, in parallel, with a short deadline: one node's r
 of an unhealthy cluster may disagree. Rules:
 - The members are those that the leader names, or without a leader those of the answer with the highest term.
 - A node is the leader when it says so and no other node that answers claims to lead in a higher term.
+- A node is known by its incarnation, at whichever address it answers.
 - Learners are shown and do not count, as in the cluster. One that has caught up should be promoted, unless there are three
   or five voters: then it is there to serve mounts.
 - A volume that no backup protects is a problem of the cluster (protection.py).
-- So is a node's certificate that expires within a week. A session's is only a warning.
+- So is a node's certificate that expires within a week. Before that, and for a session, it is only a warning.
 - So is a node's clock that differs from most others. One that has jumped within the last hour is only a warning.
 - A request that has stalled a leader is a warning too: a tenant must not be able to hold up an upgrade.
 - Each Raft group is judged by itself, and the cluster has the health of the worst one.
+- A mirror that follows one Raft group and not another is a problem of the other.
 
 `look` asks the nodes of one Raft group, and `look_at_groups` those of all; `judge` decides and is pure.
 """
@@ -46,7 +48,7 @@ DEADLINE_S: Final = 3.0
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
 #: Every Raft group on a machine meets these, each in its own words.
-_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
+_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.NODE_MOVED, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,9 +106,12 @@ class ClusterView:
     stores_lost: tuple[str, ...] = ()  # why these volumes accept no writes
     group: int = 0  # 0 in a cluster with one
     catalog_behind_ms: int = 0
+    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()  # that follow this group; without a leader, as last logged
     others: tuple[ClusterView, ...] = ()  # in the first group's view from `look_at_groups`
     listed: tuple[admin_pb2.RaftGroup, ...] = ()  # the same: all groups, with their addresses
     silent_at: tuple[str, ...] = ()  # the addresses of a group without `nodes`
+    moved: tuple[str, ...] = ()  # nodes that the cluster knows at other addresses than those in `nodes`
+    expiring: tuple[Problem, ...] = ()  # nodes' certificates that are about to expire
 
     @property
     def groups(self) -> tuple[ClusterView, ...]:
@@ -254,20 +259,36 @@ def _nobody(answers: dict[str, _Answer]) -> str:
 
 def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> ClusterView:
     leads = known.leader == known.name and bool(known.leader)
-    nodes = sorted((_node(known.cluster_id, m, answers.get(m.admin), leads) for m in known.members), key=lambda node: node.name)
-    told = [answer.status.quarantines for answer in answers.values() if answer.status is not None]
-    damaged = sorted({one.volume for quarantines in told for one in quarantines})
+    nodes = [_node(known.cluster_id, one, _answer_of(one, known, answers), leads) for one in known.members]
+    moved = [
+        n.name for n, m in zip(nodes, known.members, strict=True) if (n.peer, n.client, n.admin) != (m.peer, m.client, m.admin)
+    ]
+    nodes.sort(key=lambda node: node.name)
     asked = next((one.status for one in answers.values() if one.members is known), None)
     backups = protection.of_status(asked) if asked is not None else None
     ours = [one.status for one in answers.values() if one.status is not None and one.status.cluster_id == known.cluster_id]
+    damaged = sorted({one.volume for status in ours for one in status.quarantines})
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
     timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
     warnings += clocks.jumps(ours) + stall_warnings(ours) + (protection.warnings(backups) if backups is not None else ())
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
+    view = replace(view, moved=tuple(moved), expiring=certificate_use.urgent(ours))
     if asked is None:
         return view
-    return replace(view, stores_lost=tuple(asked.stores_lost), group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
+    view = replace(view, stores_lost=tuple(asked.stores_lost), mirrors=tuple(asked.mirrors))
+    return replace(view, group=asked.group, catalog_behind_ms=asked.catalog_behind_ms)
+
+
+def _answer_of(member: admin_pb2.MemberStatus, known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> _Answer | None:
+    """The member's own answer, or else that at its address, unless another member has moved there."""
+    ours = {one.status.node_id: one for one in answers.values() if one.status and one.status.cluster_id == known.cluster_id}
+    if member.incarnation in ours:
+        return ours[member.incarnation]
+    there = answers.get(member.admin)
+    if there is not None and there.status is not None and any(ours.get(one.incarnation) is there for one in known.members):
+        return _Answer(member.admin, None, None, f"node {there.status.name} has this address now")
+    return there
 
 
 def stall_warnings(statuses: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
@@ -298,6 +319,8 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
         else:
             why = f"a node of another cluster, {answer.status.cluster_id}, has this address"
     told = {name: getattr(member, name) for name in _MEMBER} | {name: getattr(status, name) for name in _STATUS}
+    if answer is not None and answer.members is not None and answer.members.own.peer and status.node_id == member.incarnation:
+        told |= {name: getattr(answer.members.own, name) for name in ("peer", "client", "admin")}
     return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=member.lag if led else None)
 
 
@@ -309,12 +332,13 @@ def judge(view: ClusterView) -> Verdict:
         return judge_silence(view.silent_at, is_further=view.group > 1)
     problems = [*_of_quorum(view)]
     down = bool(problems)
+    problems += [_has_moved(node, view) for node in view.nodes if node.name in view.moved]
     for node in view.voters:
         problems += _of_voter(node, view.leader)
     problems += _of_volumes(view)
     if len(view.voters) < 3 or not len(view.voters) % 2:
         problems += [_without_vote(node.name) for node in view.nodes if not node.voter and _has_caught_up(node)]
-    problems += [certificate_use.expiring(n.name, n.certificate_expires_s) for n in view.nodes if n.certificate_expiring]
+    problems += view.expiring
     problems += view.wrong_clocks
     if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
         text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
@@ -326,8 +350,31 @@ def judge(view: ClusterView) -> Verdict:
 
 def _judge_groups(groups: Sequence[ClusterView]) -> Verdict:
     worst_first = sorted(((one.group, judge(one)) for one in groups), key=lambda pair: -list(Level).index(pair[1].level))
-    problems = _joined([(number, verdict.problems) for number, verdict in worst_first])
-    return Verdict(worst_first[0][1].level, problems, min(verdict.may_lose for _, verdict in worst_first))
+    problems = _joined([*[(number, verdict.problems) for number, verdict in worst_first], *_of_mirrors(groups)])
+    level = Level.DEGRADED if problems and worst_first[0][1].level is Level.OK else worst_first[0][1].level
+    return Verdict(level, problems, min(verdict.may_lose for _, verdict in worst_first))
+
+
+def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
+    """For each group, the mirrors that lack it: they have never reported to it, or now report only to other groups."""
+
+    def heard(view: ClusterView) -> set[str]:
+        return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= MIRROR_LAG_MAX_MS}
+
+    led = [view for view in groups if view.leader]
+    sites = {one.site: one for view in reversed(led) for one in view.mirrors if not one.announced}
+    alive = {site for view in led for site in heard(view)}
+    for view in led:
+        following = heard(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
+        yield view.group, [_lacks_group(one) for site, one in sorted(sites.items()) if site not in following]
+
+
+def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
+    advice = "a mirror copies a new group by itself when all its nodes run; see `keelfs mirror status` and the logs there"
+    if mirror.in_part:
+        advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
+    text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.source}"
+    return Problem(Kind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
 
 
 def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
@@ -362,6 +409,8 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
         if silent
         else "wait a few seconds for an election, then check the network between the nodes"
     )
+    if view.moved:
+        advice = _reconnect(view)
     if not view.leader:
         yield Problem(
             Kind.NO_LEADER, "", f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}", advice
@@ -370,6 +419,18 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
         yield Problem(
             Kind.NO_MAJORITY, "", f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}", advice
         )
+
+
+def _has_moved(node: NodeView, view: ClusterView) -> Problem:
+    text = f"{node.name} is at {node.client} now, and the cluster knows it at another address"
+    return Problem(Kind.NODE_MOVED, node.name, text, _reconnect(view))
+
+
+def _reconnect(view: ClusterView) -> str:
+    if view.group > FIRST:
+        return "this Raft group finds its nodes by itself once the first group has"
+    nodes = ",".join(node.client if node.answers else f"ADDRESS-OF-{node.name}" for node in view.nodes)
+    return f"run `keelfs cluster reconnect {nodes}`"
 
 
 def _start(names: str) -> str:
