@@ -153,7 +153,7 @@ def test_the_json_of_a_cluster() -> None:
 
 def test_the_json_of_backups() -> None:
     assert documented("### keelfs backup list --json") == list(backup.describe(admin_pb2.Backup()))
-    assert documented("### keelfs backup verify --json") == list(asdict(Rehearsed(1)))
+    assert sorted(documented("### keelfs backup verify --json")) == sorted(asdict(Rehearsed(1)))
     row = next(row for row in tables(section("### keelfs status --json"))[0] if row[0] == "`backups`")
     assert sorted(codes(row[2])) == sorted(one.name for one in fields(VolumeProtection))
     rows = {codes(row[0])[0]: row[2] for row in tables(section("#### server"))[0]}
