@@ -250,8 +250,11 @@ class AdminClient:
         request = admin_pb2.SetVolumeRequest(name=name, settings_json=changes_json)
         return self._call("SetVolume", request)  # type: ignore[no-any-return]
 
-    def destroy_volume(self, name: str, *, force: bool, check_only: bool = False) -> admin_pb2.DestroyVolumeReply:
-        request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only)
+    def destroy_volume(
+        self, name: str, *, force: bool, check_only: bool = False, begin_only: bool = False
+    ) -> admin_pb2.DestroyVolumeReply:
+        """`begin_only`: afterwards no mount or backup needs the volume's objects, but its record still names their store."""
+        request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only, begin_only=begin_only)
         return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
     def move_volume(

@@ -137,20 +137,24 @@ class DestroyVolumeRequest(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    BEGIN_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     force: _builtins.bool
     check_only: _builtins.bool
     """say whether it would be refused, and do nothing"""
+    begin_only: _builtins.bool
+    """remove its backups and end its use, but keep its record until a call without this"""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         force: _builtins.bool = ...,
         check_only: _builtins.bool = ...,
+        begin_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "force", b"force", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin_only", b"begin_only", "check_only", b"check_only", "force", b"force", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

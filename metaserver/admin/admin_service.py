@@ -42,6 +42,7 @@ from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.move_admin import MoveAdmin
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
+from keelfs.metaserver.backup.volume_backups import WAIT_S
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -66,8 +67,8 @@ def _require(result: ops.Result, name: str) -> ops.Result:
     return result
 
 
-async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str) -> int:
-    return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, DESTROY_STEP), by=by), volume.name).count
+async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str, limit: int) -> int:
+    return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, limit), by=by), volume.name).count
 
 
 class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServicer):
@@ -129,11 +130,16 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             return admin_pb2.DestroyVolumeReply()
         async with leader_state.volume_backups.destroying(volume):
             # The first step marks the volume, so that no client can attach any more.
-            removed = inodes = await _destroy_step(leader_state, volume, call.identity)
+            limit = 0 if request.begin_only else DESTROY_STEP
+            removed = inodes = await _destroy_step(leader_state, volume, call.identity, limit)
             for session in [session for session in leader_state.sessions if session.volume == volume.id]:
                 await leader_state.sessions.close(session, expired=True)
+            if request.begin_only:
+                if leader_state.archiver.is_on:  # or a restore could bring the volume back without its objects
+                    await leader_state.archiver.flush(WAIT_S)
+                return admin_pb2.DestroyVolumeReply()
             while inodes:
-                inodes = await _destroy_step(leader_state, volume, call.identity)
+                inodes = await _destroy_step(leader_state, volume, call.identity, DESTROY_STEP)
                 removed += inodes
             slices = await self._forget_slices(leader_state, volume)
         await leader_state.catalog.settle(volume.name)

@@ -21,6 +21,9 @@ from keelfs.csi.parameters import VolumeAttributes, quantity
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.serving import Mode
 from keelfs.metaserver.activity import claims
+from keelfs.metaserver.backup import archiver
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import csi_pb2 as csi
@@ -266,6 +269,36 @@ async def test_a_volume_of_its_own_goes_with_its_objects_but_not_while_it_is_mou
     await scene.state()
     await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
     assert await scene.state() == start
+
+
+async def test_a_volume_of_its_own_keeps_its_objects_while_a_backup_lists_it(
+    scene: Scene, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start, admin, store = await scene.state(), scene.secret("admin"), home / "backups"
+    made = await scene.create("pvc-a", OWN_VOLUME | {"store": f"file://{scene.store}"}, secrets=admin)
+    (data := scene.store / "csi-pvc-a" / "object").write_bytes(b"data")
+    store.mkdir()
+    async with scene.site.admin.admin_stub() as stub:
+        assert not (await stub.GetBackups(admin_pb2.GetBackupsRequest())).is_set, "a tenant's store got the backups"
+        await stub.SetBackups(admin_pb2.SetBackupsRequest(store=f"file://{store}", secret=bytes(32)))
+        uuid = (await stub.RunBackup(admin_pb2.RunBackupRequest(volume="csi-pvc-a"))).uuid
+    await scene.state()
+
+    def is_listed() -> bool:
+        return any(store.glob(f"_backups/*/volumes/{uuid}/*"))
+
+    def away(*_: object) -> None:
+        raise ObjectStoreError("the store is away", transient=True)
+
+    monkeypatch.setattr(archiver, "INTERVAL_S", 0.05)
+    for failing, stays_listed in (("remove", True), ("add_segment", False)):  # the latest state needs the objects too
+        with monkeypatch.context() as patched:
+            patched.setattr(Archive, failing, away)
+            with pytest.raises(grpc.aio.AioRpcError, match="the store is away"):
+                await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+        assert (data.exists(), is_listed()) == (True, stays_listed)
+    await scene.call("DeleteVolume", volume_id=made.volume_id, secrets=admin)
+    assert (await scene.state(), is_listed()) == (start, False)
 
 
 async def test_a_volume_of_its_own_is_encrypted_with_the_first_key_of_the_secret(scene: Scene) -> None:

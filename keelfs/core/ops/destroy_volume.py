@@ -2,7 +2,7 @@
 
 The first step fences the volume: it is marked, and its sessions are closed, which takes more steps if they are much work. Each
 step removes names from the leaves upwards, with the inodes that lose their last name, then orphans. The step that finds nothing
-left removes the root and the volume's records, so that its name is free again.
+left removes the root and the volume's records, so that its name is free again. A step with the limit 0 only fences.
 
 Result: count = names and inodes removed by this step; 0 = the volume is gone. first = slices put into the delete queue.
 """
@@ -34,13 +34,13 @@ _SNAPSHOT_WORK: Final = 8
 
 def apply(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
     volume = load_volume(txn, op.volume, loading=True, destroyed=True)
-    if op.limit < 1:
-        raise FsError(errno.EINVAL, "limit is at least 1")
     if moves.find(txn, volume.id).is_under_way:
         raise FsError(errno.EBUSY, "it is moving to another Raft group; wait for that, or use `keelfs volume move --abort`")
     if not volume.destroyed:
         _fence(txn, ctx, volume)
     if txn.get(keys.detached(volume.id, volume.root)) is None and not _close_sessions(txn, volume):  # before `_empty`
+        return Result(count=1)
+    if op.limit < 1:
         return Result(count=1)
     if (result := _remove_snapshots(txn, ctx, op)).count:
         return result

@@ -93,7 +93,8 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
 
 
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
-    """The objects go first: after the volume, nothing would tell a repeated call where they are."""
+    """The backups go before the objects, because a listed backup must be complete. The volume's record goes last: nothing else
+    would tell a repeated call where the objects are."""
     if (volume := _found(admin, name)) is None:
         return
     try:
@@ -108,5 +109,6 @@ def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     settings = VolumeSettings.parse(volume.settings_json)
     with closing(open_store(settings.store_url, keys=secret.store_variables)) as store:
         store_owner.claim(admin, volume, store)  # refused if another cluster has taken the objects over
+    admin.destroy_volume(name, force=True, begin_only=True)
     purge_volume(settings.store_url, settings.objects(name), settings.uuid, secret.store_variables)
     admin.destroy_volume(name, force=True)
