@@ -133,6 +133,20 @@ metadata:
     app.kubernetes.io/component: setup
     app.kubernetes.io/instance: keelfs
 ---
+# Source: keelfs/templates/meta.yaml
+# For the first pod, while it has an empty disk. These are no arguments, because a rolling update replaces no pod that waits.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: keelfs-backup
+  namespace: keelfs
+  labels:
+    app.kubernetes.io/name: keelfs
+    app.kubernetes.io/component: meta
+    app.kubernetes.io/instance: keelfs
+data:
+  values.json: "{\"restore\":\"\",\"stores\":[\"s3://my-bucket\"]}"
+---
 # Source: keelfs/templates/node.yaml
 apiVersion: v1
 kind: ConfigMap
@@ -296,7 +310,7 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get, update]}
 ---
 # Source: keelfs/templates/controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -1021,11 +1035,22 @@ spec:
         - --certs=/certs
         - --admin-secret=/admin
         - --record=/cluster/id
+        - --backup-values=/backup/values.json
+        - --recovery-key=/recovery/recovery.key
         env:
         - name: POD
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
+        - name: KEELFS_TLS_CA
+          value: /admin/ca.crt
+        - name: KEELFS_TLS_CERT
+          value: /admin/tls.crt
+        - name: KEELFS_TLS_KEY
+          value: /admin/tls.key
+        envFrom:
+        - secretRef:
+            name: bucket
         image: localhost/keelfs:0.3.0
         imagePullPolicy: IfNotPresent
         name: join
@@ -1054,6 +1079,12 @@ spec:
           name: admin
         - mountPath: /cluster
           name: cluster
+        - mountPath: /backup
+          name: backup
+        - mountPath: /recovery
+          name: recovery
+        - mountPath: /tmp
+          name: tmp
       priorityClassName: keelfs-meta
       securityContext:
         fsGroup: 65532
@@ -1073,6 +1104,14 @@ spec:
           name: keelfs-cluster
           optional: true
         name: cluster
+      - configMap:
+          name: keelfs-backup
+        name: backup
+      - name: recovery
+        secret:
+          defaultMode: 288
+          optional: true
+          secretName: keelfs-recovery
       - emptyDir: {}
         name: tmp
   volumeClaimTemplates:
@@ -1089,11 +1128,11 @@ spec:
 
 ---
 # Source: keelfs/templates/setup.yaml
-# Certificates, the first volume and the driver's grant. A Job cannot be changed, so other values give another name.
+# Certificates, the first volume, the driver's grant and the backups. A Job cannot be changed, so other values give another name.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: keelfs-setup-cbbde7c9
+  name: keelfs-setup-481d264f
   namespace: keelfs
   labels:
     app.kubernetes.io/name: keelfs
@@ -1120,6 +1159,8 @@ spec:
         - --data-access=presigned
         - --backup-interval=1h
         - --backups=24
+        - --backup-store=s3://my-bucket
+        - --restore=
         envFrom:
         - secretRef:
             name: bucket

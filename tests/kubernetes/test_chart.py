@@ -13,6 +13,8 @@ import pytest
 import yaml
 
 from keelfs import __version__
+from keelfs.cli.commands.csi.meta import _values
+from keelfs.csi.meta.backups import Values
 from keelfs.csi.node.settings import NodeSettings
 from keelfs.csi.pod_options import ContainerOptions
 from keelfs.metaserver.groups.addresses import shifted
@@ -108,6 +110,8 @@ def test_a_workload_identity_of_azure_labels_the_pods_that_use_the_store() -> No
     [
         ("store.url=", "set store.url"),
         ("store.url=s3://key:secret@bucket", "/store/url"),
+        ("backup.store=s3://key:secret@bucket", "/backup/store"),
+        ("backup.restore=true", "/backup/restore"),
         ("meta.replicas=2", "/meta/replicas"),
         ("meta.replica=3", "replica"),
         ("mount.nodeSelector.pool=gpu", "/mount/nodeSelector"),
@@ -163,6 +167,24 @@ def test_each_raft_group_has_its_ports_resources_and_metrics() -> None:
 def test_more_replicas_restart_no_metadata_pod() -> None:
     three, five = (objects(f"meta.replicas={count}")["StatefulSet", "keelfs-meta"]["spec"] for count in (3, 5))
     assert three["template"] == five["template"]
+
+
+def test_the_values_for_backups_reach_the_job_and_a_waiting_pod_and_restart_none(tmp_path: Path) -> None:
+    store, restore = "s3://safe?region=a&endpoint=https://b", "0123456789abcdef-2@1970-01-01T00:00:01"
+    usual, given = objects(), objects(f"backup.store={store}", f"backup.restore={restore}")
+    assert usual["StatefulSet", "keelfs-meta"] == given["StatefulSet", "keelfs-meta"]
+    (file := tmp_path / "values.json").write_text(given["ConfigMap", "keelfs-backup"]["data"]["values.json"])
+    assert _values(file) == Values([store, "s3://my-bucket"], "0123456789abcdef-2", 10**9)
+    for made, wanted in ((usual, "--backup-store=s3://my-bucket"), (given, f"--backup-store={store}")):
+        (job,) = [one for (kind, name), one in made.items() if kind == "Job" and name.startswith("keelfs-setup")]
+        assert wanted in job["spec"]["template"]["spec"]["containers"][0]["args"]
+
+
+def test_only_the_first_step_of_a_metadata_pod_mounts_the_recovery_key() -> None:
+    assert [key for key, one in managed().items() if "keelfs-recovery" in json.dumps(one)] == [("StatefulSet", "keelfs-meta")]
+    (join,), (server,) = (pods()["meta"]["spec"][kind] for kind in ("initContainers", "containers"))
+    assert ["recovery" in json.dumps(one["volumeMounts"]) for one in (join, server)] == [True, False]
+    assert join["envFrom"] == server["envFrom"] == [{"secretRef": {"name": "bucket"}}]
 
 
 def test_every_service_selects_a_label_that_a_node_cannot_give_to_a_mount_pod() -> None:

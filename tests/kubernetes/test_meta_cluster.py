@@ -87,6 +87,11 @@ def test_one_install_gives_three_voters_and_a_volume_with_a_grant(release: Relea
     assert '"presigned"' in volume
 
 
+def test_one_install_gives_backups_that_restore(release: Release) -> None:
+    assert "recovery.key" in values(release.namespace.get("secret", "keelfs-recovery"))
+    assert "a restore works" in release.keelfs("backup", "verify").stderr
+
+
 def test_prometheus_finds_the_metrics(release: Release) -> None:
     pod = release.namespace.get("pod", PODS[1])
     with release.cluster.site.network():
@@ -172,6 +177,53 @@ def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes:
         release.namespace.kubectl("create", "job", "now", "--from=cronjob/keelfs-renew")
         release.wait()
         assert release.namespace.get("secret", "keelfs-csi")
+
+
+@pytest.mark.soak
+def test_a_new_install_on_the_store_of_a_lost_cluster_waits_and_then_restores_it(own_kubernetes: Kubernetes) -> None:
+    release, work = Release(own_kubernetes), own_kubernetes.new_namespace()
+    own, given = release.namespace, {"backup": {"store": STORE.replace("keelfs?", "safe?")}, "meta": {"groups": 2}}
+
+    def run(pod: str, script: str) -> None:
+        work.pod(pod, "data", script=script)
+        ended = work.wait("pod", pod, lambda found: found["status"]["phase"] in ("Succeeded", "Failed"))
+        assert ended["status"]["phase"] == "Succeeded", work.logs(pod)
+        eventually(lambda: not own.list("pod", "keelfs.io/mount"), "the end of the mount")
+
+    def said() -> str:
+        return own.kubectl("logs", PODS[0], "-c", "join", check=False).stdout
+
+    release.install(given)
+    work.claim("data")
+    run("before", "seq 100000 > /data/numbers && sync /data/numbers")
+    release.keelfs("backup", "run")
+    key = values(own.get("secret", "keelfs-recovery"))
+
+    own_kubernetes.site.run("helm", "uninstall", "keelfs", "--namespace", own.name, "--wait", "--cascade=foreground")
+    assert values(own.get("secret", "keelfs-recovery")) == key
+    own.kubectl("delete", "pvc", "-l", "app.kubernetes.io/component=meta")
+    own.kubectl("delete", "secret", "keelfs-recovery", "keelfs-ca", "keelfs-meta", "keelfs-admin", "keelfs-csi")
+    own.delete("configmap", "keelfs-cluster")
+    release.install(given, wait=False)
+    eventually(lambda: "backup.restore=" in said(), "the refusal to start a new cluster")
+    given["backup"]["restore"] = said().partition("backup.restore=")[2].split()[0]
+    release.install(given, wait=False)
+    eventually(lambda: "put your copy into the Secret" in said(), "the demand for the key", 300)
+    own.apply({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "keelfs-recovery"}, "stringData": key})
+    eventually(lambda: "has restored the cluster" in said(), "the restore", 300)
+    wait_until_healthy(release, groups=2)
+    run("after", "seq 100000 | cmp - /data/numbers && echo more > /data/more")
+    release.keelfs("backup", "verify")
+
+    # The value stays, and the first pod loses its disk while the others are down.
+    restored = cluster_id(release, PODS[0])
+    own.patch("statefulset", "keelfs-meta", {"spec": {"replicas": 1}})
+    eventually(lambda: not any(own.get("pod", pod) for pod in PODS[1:]), "the end of the other pods")
+    lose_disk(release, PODS[0])
+    eventually(lambda: "has been used" in said(), "the refusal of a second restore")
+    own.patch("statefulset", "keelfs-meta", {"spec": {"replicas": 3}})
+    wait_until_healthy(release, groups=2)
+    assert cluster_id(release, PODS[0]) == restored
 
 
 @pytest.mark.soak

@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -14,7 +15,7 @@ import pytest
 
 from keelfs.admin.node import node_directory
 from keelfs.base.errors import ClientError
-from keelfs.csi.meta import issuing, membership, setup
+from keelfs.csi.meta import backups, issuing, membership, setup
 from keelfs.csi.meta.issuing import Secrets, Wanted, issue
 from keelfs.csi.secret import Secret
 from keelfs.metaserver.port.health import LAG_MAX, can_vote
@@ -105,11 +106,13 @@ def prepare_alone(tmp_path: Path) -> Iterator[Callable[[bool], str]]:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         others = f"127.0.0.1:{deaf.getsockname()[1]}"
-        yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, may_found=may_found)
+        (tmp_path / "objects").mkdir()
+        first = partial(membership.First, values=backups.Values([f"file://{tmp_path}/objects"]), key_file=tmp_path / "key")
+        yield lambda may_found: membership.prepare(tmp_path / "node", node, others, None, first(not may_found))
 
 
 def test_an_empty_disk_starts_no_second_cluster(prepare_alone: Callable[[bool], str], tmp_path: Path) -> None:
-    with pytest.raises(ClientError, match="no server answers"):
+    with pytest.raises(ClientError, match="starts no new cluster, because the ConfigMap"):
         prepare_alone(False)
     assert not (tmp_path / "node").exists()
 

@@ -65,7 +65,7 @@ def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[Source]:
             why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
             raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
         if cluster not in found and (cluster or len(found) > 1):
-            lines = [f"  {name}  {_summary(store, name, key, key_file)}" for name, key in found.items()]
+            lines = [f"  {name}  {summary(store, name, key, key_file)}" for name, key in found.items()]
             what = f"no backups of cluster {cluster}" if cluster else f"the backups of {len(found)} clusters"
             raise ClientError("\n".join([f"{url} has {what}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
         name = cluster or next(iter(found))
@@ -78,7 +78,7 @@ def _opened(url: str) -> Iterator[ObjectStore]:
         yield store
 
 
-def _summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None) -> str:
+def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None) -> str:
     """What helps to recognize the cluster of an archive."""
     try:
         archive = Archive(store, name, backup_setup.read_key(key_name, key_file))

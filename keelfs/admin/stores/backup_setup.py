@@ -40,6 +40,11 @@ def read_key(key_name: str, file: Path | None) -> bytes:
     raise KeyUnusable(f"{source} does not have the recovery key {key_name}, which these backups need; give another file")
 
 
+def key_text(key: bytes) -> str:
+    """The contents of a key's file."""
+    return f"# KeelFS recovery key {key_id(key)}\n{key.hex()}\n"
+
+
 def save_key(key: bytes, file: Path | None) -> Path:
     """Write a key durably to `file` or else to its usual place, unless it is there. Returns the file. Raises ClientError."""
     path = file or usual_file(key_id(key))
@@ -49,7 +54,7 @@ def save_key(key: bytes, file: Path | None) -> Path:
             return path
         make_directory(path.absolute().parent)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as opened:
-            opened.write(f"# KeelFS recovery key {key_id(key)}\n{key.hex()}\n")
+            opened.write(key_text(key))
             opened.flush()
             os.fsync(opened.fileno())
         sync_directory(path.absolute().parent)

@@ -257,7 +257,7 @@ def restore(
     }
     if why := next((text for text, applies in wrong.items() if applies), ""):
         raise ClientError(why, exit_code=ExitCode.USAGE)
-    until_ns = _time_ns(until) if until else 0
+    until_ns = time_ns(until) if until else 0
     with _opened(source, at.admin, cluster, recovery_key) as (opened, _, uuid):
         if data is not None:
             _restore_cluster(opened, data, at, access, group or 0, until_ns, force=force)
@@ -268,7 +268,8 @@ def restore(
     require_data(url, at.admin)
 
 
-def _time_ns(text: str) -> int:
+def time_ns(text: str) -> int:
+    """The value of --until, in nanoseconds since the epoch. Raises ClientError."""
     try:
         when = datetime.fromisoformat(text.removesuffix("UTC").strip())
     except ValueError:

@@ -1,1 +1,1 @@
-"""The metadata cluster that the Helm chart runs as a StatefulSet: its certificates, its members, and its first volume."""
+"""The metadata cluster that the Helm chart runs as a StatefulSet: its certificates, members, first volume and backups."""

@@ -3,12 +3,15 @@
 - A pod with an empty disk joins the cluster, and replaces the member of its name: that one has lost its disk.
 - Only the first pod creates a cluster, and only while no record says that there is one. Otherwise a pod that lost its disk
   during an outage of the others would start a second, empty cluster.
+- The record is lost with Kubernetes, but the backups are not. So the first pod also creates no cluster unless the stores
+  answer and have no backups. It restores them if the chart's values ask for that (backups.py).
 """
 
 from __future__ import annotations
 
 import shutil
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
 from keelfs.admin.node import joining, node_directory
@@ -18,7 +21,16 @@ from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
-from keelfs.csi.meta import addresses
+from keelfs.csi.meta import addresses, backups
+
+
+@dataclass(frozen=True, slots=True)
+class First:
+    """What the first pod needs while no cluster answers. `has_record`: a cluster has been created here before."""
+
+    has_record: bool
+    values: backups.Values
+    key_file: Path
 
 
 def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
@@ -29,8 +41,9 @@ def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
     return NodeSettings(pod, listen, admin, peer, told[0], told[1], told[2], files[0], files[1], files[2])
 
 
-def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, *, may_found: bool) -> str:
-    """One attempt; returns what was done. `others`: an administration address of the cluster. Raises ClientError."""
+def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, first: First | None) -> str:
+    """One attempt; returns what was done. `others`: an administration address of the cluster. `first`: None for the other
+    pods. Raises ClientError."""
     unfinished = data.with_name(f"{data.name}.joining")
     if unfinished.exists():  # no server has run on this directory
         shutil.rmtree(data, ignore_errors=True)
@@ -41,18 +54,40 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
         try:
             known = joining.find(cluster.members(), node.name)
         except ClientError as error:
-            if not may_found or error.exit_code != ExitCode.UNAVAILABLE:
+            if first is None or error.exit_code != ExitCode.UNAVAILABLE:
                 raise
-            node_directory.found(data, node)
-            return f"{node.name} is the first node of a new cluster"
-        if data.exists() and any(data.iterdir()):
-            raise ClientError(f"{data} is not empty, and does not belong to a node; delete this pod's claim and the pod")
+            return _begin(data, node, first, unfinished)
+        _require_empty(data)
         if known is not None:
             cluster.remove_member(node.name)
         _mark(unfinished, present=True)
         joining.add(cluster, data, node)
     _mark(unfinished, present=False)
     return f"{node.name} has joined the cluster" + (", in place of the member that lost its disk" if known else "")
+
+
+def _begin(data: Path, node: NodeSettings, first: First, unfinished: Path) -> str:
+    """Restore the cluster or create one, unless this pod must wait."""
+    if (found := backups.chosen(first.values, first.key_file)) is not None:
+        backups.require_key(found, first.key_file)
+        _require_empty(data)
+        _mark(unfinished, present=True)
+        told = backups.restore(found, first.key_file, data, node, first.values.until_ns)
+        _mark(unfinished, present=False)
+        return told
+    if first.values.ticket or first.has_record:
+        why = "backup.restore is set" if first.values.ticket else "the ConfigMap keelfs-cluster says that there was one"
+        raise ClientError(
+            f"no other pod is ready, and {first.values.stores[0]} has no backups; check the chart's values store.url and "
+            f"backup.store. This pod starts no new cluster, because {why}"
+        )
+    node_directory.found(data, node)
+    return f"{node.name} is the first node of a new cluster"
+
+
+def _require_empty(data: Path) -> None:
+    if data.exists() and any(data.iterdir()):
+        raise ClientError(f"{data} is not empty, and does not belong to a node; delete this pod's claim and the pod")
 
 
 def _mark(path: Path, *, present: bool) -> None:

@@ -1,4 +1,4 @@
-"""The work of the chart's Job: the Secrets, the record of the cluster, the first volume, the driver's grant, Raft groups.
+"""The work of the chart's Job: the Secrets, the cluster's record, the first volume, the driver's grant, backups, Raft groups.
 
 Every step may be repeated.
 """
@@ -9,8 +9,8 @@ import asyncio
 import errno
 import json
 import time
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import Any, Final
 
 from keelfs.admin.node.groups import add_up_to
@@ -23,7 +23,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
-from keelfs.csi.meta import addresses, issuing
+from keelfs.csi.meta import addresses, backups, issuing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.tls.certificates import CertificateError
 
@@ -31,13 +31,20 @@ RECORD: Final = "keelfs-cluster"  # a ConfigMap; see membership.py
 _CHANGEABLE: Final = ("backup_interval_s", "backup_count")
 _WAIT_S: Final = 300.0
 _STORE_ADVICE: Final = (
-    "Check the chart's value store.url, and the keys in the Secret that store.secret names. After you change the keys, restart "
-    "the metadata pods. See 'If the install fails' in docs/guides/kubernetes.md."
+    "Check the chart's values store.url and backup.store, and the keys in the Secret that store.secret names. After you change "
+    "the keys, restart the metadata pods. See 'If the install fails' in docs/guides/kubernetes.md."
 )
 
 
 async def set_up(
-    replicas: int, clients: Sequence[str], days: int, volume: str, settings: dict[str, Any], operator: str, groups: int = 1
+    replicas: int,
+    clients: Sequence[str],
+    days: int,
+    volume: str,
+    settings: dict[str, Any],
+    backup: backups.Values,
+    operator: str,
+    groups: int = 1,
 ) -> None:
     """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
     kubernetes = api.Api.connect("setup")
@@ -45,6 +52,8 @@ async def set_up(
         secrets = await _write_secrets(kubernetes, issuing.Wanted(kubernetes.namespace, replicas, clients, days))
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
+        if volume and await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
+            await asyncio.to_thread(_make_stores, backup.stores, volume)  # the first pod waits until it can list them
         with (
             secret.Secret.parse(secrets[issuing.ADMIN]).files() as tls,
             closing(AdminClient(addresses.any_admin(kubernetes.namespace), tls=tls)) as cluster,
@@ -52,6 +61,7 @@ async def set_up(
             await _record(kubernetes, await asyncio.to_thread(_cluster_id, cluster))
             if volume:
                 await asyncio.to_thread(first_volume, cluster, volume, settings)
+                await set_up_backups(kubernetes, cluster, volume, backup)
             if operator:
                 await asyncio.to_thread(cluster.add_grant, grants.encode(Grant(operator, Role.OPERATOR)))
             if volume:
@@ -87,14 +97,40 @@ def _cluster_id(cluster: AdminClient) -> str:
         except ClientError as error:
             if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
                 raise
-            say(f"waiting for the pods of the StatefulSet {addresses.NAME}")
+            say(f"waiting for the pods of the StatefulSet {addresses.NAME}; see `kubectl logs {addresses.pod(0)} -c join`")
             time.sleep(1)
 
 
 async def _record(kubernetes: api.Api, cluster_id: str) -> None:
-    if await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
-        metadata = {"name": RECORD, "namespace": kubernetes.namespace}
-        await kubernetes.create(api.CONFIG_MAP, {"metadata": metadata, "data": {"id": cluster_id}})
+    data = {"data": {"id": cluster_id}}
+    if (found := await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace)) is None:
+        await kubernetes.create(api.CONFIG_MAP, {"metadata": {"name": RECORD, "namespace": kubernetes.namespace}} | data)
+    elif found | data != found:  # a restored cluster has another ID
+        await kubernetes.replace(api.CONFIG_MAP, found | data)
+
+
+async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str, values: backups.Values) -> None:
+    """The Secret has the recovery key before the cluster learns it. Raises ClientError."""
+    await asyncio.to_thread(_make_stores, values.stores[:1], volume)
+    await asyncio.to_thread(backups.turn_on, cluster, values, await backups.recovery_key(kubernetes, cluster))
+    await asyncio.to_thread(lambda: store_owner.claim_at(cluster, cluster.volume(volume)))  # the record names the archive
+
+
+def _make_stores(urls: Sequence[str], volume: str) -> None:
+    with _advising():
+        for url in dict.fromkeys(urls):
+            formatting.check_store(url, volume)
+
+
+@contextmanager
+def _advising() -> Iterator[None]:
+    """Let an error of a store name the chart's values."""
+    try:
+        yield
+    except ClientError as error:
+        if not isinstance(error.__cause__, ObjectStoreError):
+            raise
+        raise ClientError(f"{str(error).rstrip('.')}. {_STORE_ADVICE}", exit_code=error.exit_code) from error
 
 
 async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> None:
@@ -139,7 +175,7 @@ def _finalize(cluster: AdminClient) -> None:
 
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
     """Create or update the volume, and give the driver its grant. Raises ClientError."""
-    try:
+    with _advising():
         if formatting.exists(cluster, name):
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
             store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
@@ -147,10 +183,6 @@ def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> N
             if not cluster.volumes():
                 _finalize(cluster)
             formatting.create_volume(cluster, name, settings, owner=(0, 0))
-    except ClientError as error:
-        if not isinstance(error.__cause__, ObjectStoreError):
-            raise
-        raise ClientError(f"{str(error).rstrip('.')}. {_STORE_ADVICE}", exit_code=error.exit_code) from error
     if not any(grants.decode(one).volume == name for one in cluster.grants(issuing.DRIVER_IDENTITY).grants_json):
         cluster.add_grant(grants.encode(Grant(issuing.DRIVER_IDENTITY, Role.MOUNT, name, quotas=True)))
     say(f"volume {name} is ready")

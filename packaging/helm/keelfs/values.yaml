@@ -6,10 +6,15 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []  # names of Secrets
 
-# The bucket for file data and for backups of the metadata.
+# The bucket for file data.
 store:
   url: ""  # s3://BUCKET/PREFIX?endpoint=URL&region=NAME, gs://BUCKET or az://CONTAINER?account=NAME; required with meta.enabled
   secret: ""  # a Secret with the bucket's keys, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY; empty: the pods have a role
+
+# Backups of the metadata cluster. Their key is in the Secret keelfs-recovery: keep a copy outside Kubernetes.
+backup:
+  store: ""  # another bucket than store.url; the keys in store.secret must work for both
+  restore: ""  # after the loss of all metadata disks: the value that `kubectl logs keelfs-meta-0 -c join` shows. It works once
 
 # Options of all pods. meta, controller, node, mount, webhook, dashboard and gateway take the same keys, for their own pods.
 # There, maps and lists add to these, and other values replace them.
@@ -42,7 +47,7 @@ meta:
   antiAffinity: required  # preferred: pods may share a node, and then fail together
   minReadySeconds: 10  # pause between two pods in a rolling update
   sessionTtl: 120s  # a mount pod may be gone for this long
-  deleteDelay: 30s  # to restore an old backup completely, deleted data must be kept for as long
+  deleteDelay: 30s  # to load an old dump completely, deleted data must be kept for as long
   keySecret: ""  # a Secret whose volume.key has the keys of all encrypted volumes with presigned URLs
   extraArgs: []  # more options of `keelfs server`
   resources:  # for each Raft group
@@ -97,7 +102,7 @@ networkPolicy:
 volume:
   name: main
   dataAccess: presigned  # direct: add the keys of the bucket to the Secret keelfs-csi
-  backupInterval: 1h
+  backupInterval: 1h  # of its earlier backups; the latest state is backed up continuously
   backups: 24
 
 certificates:

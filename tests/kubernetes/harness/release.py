@@ -33,7 +33,7 @@ class Release:
         self.cluster = cluster
         self.namespace = cluster.namespace("keelfs")
 
-    def install(self, values: Json | None = None) -> None:
+    def install(self, values: Json | None = None, *, wait: bool = True) -> None:
         """Install or upgrade with VALUES and these, and wait until everything is ready. Earlier values are forgotten."""
         if (VALUES | (values or {}))["snapshotClass"] == {"enabled": True}:
             snapshots.install(self.cluster)
@@ -46,7 +46,8 @@ class Release:
             *("--reset-values", "--values", usual, "--values", "-"),
             stdin=json.dumps(values or {}),
         )
-        self.wait()
+        if wait:
+            self.wait()
 
     def wait(self, but: str = "") -> None:
         """Until every Job has succeeded, and all pods of the other workloads are up to date and ready."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
@@ -14,6 +15,9 @@ from keelfs.base.errors import ClientError
 from keelfs.base.quantity import parse_duration
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.csi.names import NAMESPACE
+
+if TYPE_CHECKING:
+    from keelfs.csi.meta.backups import Values
 
 _AGAIN_S: Final = 1.0
 
@@ -27,10 +31,12 @@ def setup(
     volume: Annotated[str, typer.Option(help="Create this volume if it is missing, and give the driver a grant for it.")] = "",
     store: Annotated[str, typer.Option(help="Object store of the volume.")] = "",
     data_access: Annotated[Literal["direct", "presigned"], typer.Option(help="How mounts reach the store.")] = "presigned",
-    backup_interval: Annotated[str, typer.Option(help="Time between backups of the metadata; 0 = no backups.")] = "1h",
-    backups: Annotated[int, typer.Option(min=1, help="Number of backups to keep.")] = 24,
+    backup_interval: Annotated[str, typer.Option(help="Time between the volume's earlier backups; 0 = none.")] = "1h",
+    backups: Annotated[int, typer.Option(min=1, help="Number of earlier backups to keep.")] = 24,
+    backup_store: Annotated[str, typer.Option(help="Object store of the cluster's backups.", show_default="--store")] = "",
+    restore: Annotated[str, typer.Option(help="The chart's value backup.restore. Fail if it has not been used.")] = "",
 ) -> None:
-    """Issue and renew the certificates of the chart's metadata cluster, and create its first volume."""
+    """Issue and renew the certificates of the chart's metadata cluster, create its first volume, and set up backups."""
     from keelfs.admin.volume.formatting import TRASH_DAYS
     from keelfs.csi.meta.setup import set_up
 
@@ -42,7 +48,8 @@ def setup(
         "backup_interval_s": int(parse_duration(backup_interval)),
         "backup_count": backups,
     }
-    asyncio.run(set_up(replicas, [*(client or ()), *filter(None, [operator])], days, volume, settings, operator, groups))
+    clients, backup = [*(client or ()), *filter(None, [operator])], _parsed([backup_store or store, store], restore)
+    asyncio.run(set_up(replicas, clients, days, volume, settings, backup, operator, groups))
 
 
 def join(
@@ -51,21 +58,44 @@ def join(
     certs: Annotated[Path, typer.Option(help="Directory with ca.crt, POD.crt and POD.key.")],
     admin_secret: Annotated[Path, typer.Option(help="Directory with ca.crt, and tls.crt and tls.key of an administrator.")],
     record: Annotated[Path, typer.Option(help="A file that exists once the cluster has been created.")],
+    backup_values: Annotated[Path, typer.Option(help="JSON file with the chart's values for backups.")],
+    recovery_key: Annotated[Path, typer.Option(help="File with the recovery key. Only a restore needs it.")],
     namespace: Annotated[str, typer.Option(help="Namespace of this pod.")] = NAMESPACE,
 ) -> None:
-    """Make the disk of a metadata pod a node of the chart's cluster. Tries until that succeeds."""
+    """Make the disk of a metadata pod a node of the chart's cluster, or restore that. Waits until it can."""
     from keelfs.client.session.tls import ClientTlsFiles
-    from keelfs.csi.meta import addresses, membership
+    from keelfs.csi.meta import addresses, backups, membership
 
     node = membership.settings_of(pod, namespace, certs)
     admin = ClientTlsFiles(admin_secret / "ca.crt", admin_secret / "tls.crt", admin_secret / "tls.key")
     told = ""
     while True:
-        may_found = pod == addresses.pod(0) and not record.exists()
+        # The kubelet updates these files, so a waiting pod follows `helm upgrade`. A rolling update would never replace it.
+        first = membership.First(record.exists(), _values(backup_values), recovery_key) if pod == addresses.pod(0) else None
         try:
-            say(membership.prepare(data, node, addresses.any_admin(namespace), admin, may_found=may_found))
+            say(membership.prepare(data, node, addresses.any_admin(namespace), admin, first))
             return
+        except backups.RestoreFailed:
+            raise  # the kubelet shows the reason, and pauses longer after each failure
         except ClientError as error:
             if told != (told := str(error)):
                 say(f"{pod} has an empty disk, and waits until a majority of the other pods lets it join: {told}")
             time.sleep(_AGAIN_S)
+
+
+def _values(file: Path) -> Values:
+    try:
+        given = json.loads(file.read_bytes())
+        stores, restore = given["stores"], str(given["restore"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ClientError(f"cannot read {file}: {error!r}; the chart writes it, so use the chart of this release") from error
+    return _parsed(stores, restore)
+
+
+def _parsed(stores: list[str], restore: str) -> Values:
+    """`restore`: TICKET[@TIME]. They are one value, so that the time of an old restore cannot apply to a later one."""
+    from keelfs.cli.commands.backup import time_ns
+    from keelfs.csi.meta.backups import Values
+
+    ticket, _, until = restore.partition("@")
+    return Values(stores, ticket, time_ns(until) if until else 0)

@@ -51,6 +51,10 @@ securityContext:
 {{- toJson $ports }}
 {{- end }}
 
+{{- define "keelfs.backupStore" -}}
+{{ .Values.backup.store | default .Values.store.url }}
+{{- end }}
+
 {{- define "keelfs.bucketKeys" -}}
 envFrom: [{{ with .Values.store.secret }}{secretRef: {name: {{ . }}}}{{ end }}]
 {{- end }}

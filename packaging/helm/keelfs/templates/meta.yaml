@@ -71,6 +71,17 @@ spec:
     matchLabels: {{- include "keelfs.selector" (list . "meta") | nindent 6 }}
 {{- end }}
 ---
+# For the first pod, while it has an empty disk. These are no arguments, because a rolling update replaces no pod that waits.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: keelfs-backup
+  namespace: {{ .Release.Namespace }}
+  labels: {{- include "keelfs.labels" (list . "meta") | nindent 4 }}
+data:
+  {{- $stores := list (include "keelfs.backupStore" .) .Values.store.url | uniq }}
+  values.json: {{ dict "stores" $stores "restore" .Values.backup.restore | toRawJson | quote }}
+---
 {{ include "keelfs.workload" (list . "meta") }}
 {{- end }}
 
@@ -122,14 +133,24 @@ spec:
             - --certs=/certs
             - --admin-secret=/admin
             - --record=/cluster/id
+            - --backup-values=/backup/values.json
+            - --recovery-key=/recovery/recovery.key
+          {{- include "keelfs.bucketKeys" . | nindent 10 }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            # With these, a restore asks whether the old cluster still runs.
+            - {name: KEELFS_TLS_CA, value: /admin/ca.crt}
+            - {name: KEELFS_TLS_CERT, value: /admin/tls.crt}
+            - {name: KEELFS_TLS_KEY, value: /admin/tls.key}
           resources: {{ toJson $meta.resources }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: certs, mountPath: /certs}
             - {name: admin, mountPath: /admin}
             - {name: cluster, mountPath: /cluster}
+            - {name: backup, mountPath: /backup}
+            - {name: recovery, mountPath: /recovery}
+            - {name: tmp, mountPath: /tmp}
       containers:
         - name: server
           {{- include "keelfs.container" . | nindent 10 }}
@@ -186,6 +207,8 @@ spec:
         - {name: certs, secret: {secretName: keelfs-meta, defaultMode: 288}}  # 0440
         - {name: admin, secret: {secretName: keelfs-admin, defaultMode: 288}}
         - {name: cluster, configMap: {name: keelfs-cluster, optional: true}}
+        - {name: backup, configMap: {name: keelfs-backup}}
+        - {name: recovery, secret: {secretName: keelfs-recovery, optional: true, defaultMode: 288}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - apiVersion: v1

@@ -52,7 +52,7 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [get, create, update]}
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
-  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [keelfs-cluster], verbs: [get, update]}
   {{- if gt (int .Values.meta.groups) 1 }}
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [keelfs-meta], verbs: [get]}
   {{- end }}
@@ -73,8 +73,10 @@ subjects:
   (print "--store=" (required "set store.url to a bucket, such as s3://my-bucket?region=eu-west-1" .Values.store.url))
   (print "--data-access=" $volume.dataAccess)
   (print "--backup-interval=" $volume.backupInterval)
-  (print "--backups=" (int $volume.backups))) }}
-# Certificates, the first volume and the driver's grant. A Job cannot be changed, so other values give another name.
+  (print "--backups=" (int $volume.backups))
+  (print "--backup-store=" (include "keelfs.backupStore" .))
+  (print "--restore=" .Values.backup.restore)) }}
+# Certificates, the first volume, the driver's grant and the backups. A Job cannot be changed, so other values give another name.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,0 +1,155 @@
+"""The backups of the chart's cluster: their recovery key, and what the first pod does if the store already has some.
+
+A restore needs a *ticket* in the chart's value backup.restore: the ID of an archive, and the number of its newest timeline.
+The restored cluster begins the next timeline. So a ticket works once, and is harmless if it stays in the values.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from keelfs.admin.backup import cluster_restore, source
+from keelfs.admin.node.node_settings import NodeSettings
+from keelfs.admin.stores import backup_setup
+from keelfs.admin_client import AdminClient
+from keelfs.base.console import command, counted, say, time_text
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import silent
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.csi import api, secret
+from keelfs.metaserver.backup.archive import Archive, archives_in
+from keelfs.objects.cipher import new_key
+from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
+from keelfs.objects.object_store import store_errors
+from keelfs.objects.stores import open_store
+
+SECRET: Final = "keelfs-recovery"
+KEY: Final = "recovery.key"
+_GUIDE: Final = "See 'Recover from the loss of all metadata disks' in docs/operations/kubernetes-for-administrators.md"
+_SHOWN_MAX: Final = 20
+
+
+class RestoreFailed(ClientError):
+    """The restore has begun and failed. Another attempt at once would only download the backups again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Values:
+    """What the chart says. `stores`: that of the backups, and then that of the first volume. `ticket`, `until_ns`: what to
+    restore; empty and 0 unless given."""
+
+    stores: Sequence[str]
+    ticket: str = ""
+    until_ns: int = 0
+
+
+class Found(NamedTuple):
+    """An archive in a store. `key_name`: the ID of its recovery key."""
+
+    url: str
+    archive: str
+    key_name: str
+    ticket: str
+
+
+def found_in(stores: Sequence[str]) -> Iterator[Found]:
+    """The archives in these stores. Needs no recovery key. Raises ClientError."""
+    for url in dict.fromkeys(stores):
+        with store_errors(f"cannot tell whether {url} has backups"), closing(open_store(url, create=False)) as store:
+            for name, key_name in archives_in(store).items():
+                newest = max([one.timeline for one in Archive(store, name, b"").bases(FIRST)], default="0")
+                yield Found(url, name, key_name, f"{name}-{int(newest.partition('-')[0])}")
+
+
+# --- for the Job ---
+
+
+async def recovery_key(kubernetes: api.Api, cluster: AdminClient) -> bytes:
+    """The first key in the Secret. A missing Secret is created first, with the cluster's key or else a new one. Raises
+    ClientError."""
+    if (found := await kubernetes.get(api.SECRET, SECRET, kubernetes.namespace)) is not None:
+        try:
+            return KeySource(text=secret.values(found).get(KEY, "").encode()).read()[0]
+        except KeyUnusable:
+            why = f"the Secret {SECRET} needs {KEY}, with one key on each line: 32 bytes in hex or base64"
+            raise KeyUnusable(f"{why}. Correct it, or delete it to get one from the chart") from None
+    key = (await asyncio.to_thread(cluster.backup_settings)).secret or new_key()
+    metadata = {"name": SECRET, "namespace": kubernetes.namespace, "labels": {"app.kubernetes.io/name": "keelfs"}}
+    await kubernetes.create(api.SECRET, {"metadata": metadata, "data": secret.encoded({KEY: backup_setup.key_text(key)})})
+    say(f"created the Secret {SECRET}")
+    return key
+
+
+def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
+    """Make the cluster write its backups to the chart's store, and wait until they are there. Raises ClientError."""
+    before, now = cluster.backup_settings(), cluster.set_backups(values.stores[0], key)
+    if before.archive not in ("", now.archive):
+        delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
+        say(f"the backups have begun anew. The former ones get no more changes; delete them with: {delete_old}")
+    if now.groups_behind:
+        raise ClientError(f"these Raft groups do not answer, so their backups are unknown: {list(now.groups_behind)}")
+    cluster.run_backup("")
+    say(f"the cluster's backups go to {now.store}")
+    say(f"a restore needs the recovery key {key_id(key)} in the Secret {SECRET}; keep a copy of it outside Kubernetes")
+    if values.ticket and any(one.ticket == values.ticket for one in found_in(values.stores[:1])):
+        raise ClientError(
+            "the chart's value backup.restore names backups that were not restored, because a cluster still runs here. Remove "
+            f"the value, or a later outage could start a second cluster. {_GUIDE}"
+        )
+
+
+# --- for the first pod ---
+
+
+def chosen(values: Values, key_file: Path) -> Found | None:
+    """The backups that the ticket names; None if the stores have no backups at all. Raises ClientError if they have only
+    others, or do not answer."""
+    others = []
+    for one in found_in(values.stores):
+        if one.ticket == values.ticket:
+            return one
+        others.append(one)
+    if not others:
+        return None
+    lines = [f"  backup.restore={one.ticket}  in {one.url}: {_summary(one, key_file)}" for one in others[:_SHOWN_MAX]]
+    spent = f" The present value, {values.ticket}, has been used or is wrong." if values.ticket else ""
+    why = (
+        "the store has the backups of a cluster, so this pod starts no new one. If all disks of that cluster are lost, restore "
+        f"it with the chart's value below.{spent} For another cluster, use another bucket or prefix. {_GUIDE}"
+    )
+    raise ClientError("\n".join([why, *lines]))
+
+
+def _summary(found: Found, key_file: Path) -> str:
+    with store_errors(), closing(open_store(found.url, create=False)) as store:
+        return source.summary(store, found.archive, found.key_name, key_file)
+
+
+def require_key(found: Found, key_file: Path) -> None:
+    """Raises KeyUnusable."""
+    try:
+        backup_setup.read_key(found.key_name, key_file)
+    except KeyUnusable as error:
+        why = f"the restore needs the recovery key {found.key_name}; put your copy into the Secret {SECRET}, as {KEY}"
+        raise KeyUnusable(f"{why} ({error})") from error
+
+
+def restore(found: Found, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:
+    """Rebuild the cluster in an empty directory, with this node alone. Returns what to tell the user. Raises RestoreFailed."""
+    say(f"restoring the cluster from {found.url}")
+    try:
+        with source.in_store(found.url, found.archive, key_file) as opened:
+            done = cluster_restore.restore(opened, cluster_restore.Wanted(data, node, until_ns=until_ns), silent)
+    except ClientError as error:
+        advice = "No metadata pod may keep an old disk. For --until, append @TIME to backup.restore"
+        raise RestoreFailed(f"{str(error).rstrip('.')}. {advice}. {_GUIDE}", exit_code=error.exit_code) from error
+    lines = [f"{node.name} has restored the cluster, with {counted(done.volumes, 'volume', 'volumes')}"]
+    lines += [f"Raft group {group} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in done.wall_ns.items()]
+    if until_ns:
+        lines.append("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
+    return "\n".join([*lines, *done.remarks, *[f"warning: {text}" for text in done.problems]])
