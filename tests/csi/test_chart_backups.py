@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.backup import cluster_restore
+from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node import joining, node_directory
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.groups import await_nodes
@@ -158,8 +158,8 @@ def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: C
         chart.job()
         assert (client.backup_settings().store, client.backup_settings().secret) == (chart.values.stores[0], KEY)
 
-    [current] = backups.found_in(chart.values.stores[:1])
-    chart.values = replace(chart.values, ticket=current.ticket)
+        with source.of_cluster(client.backup_settings()) as current:
+            chart.values = replace(chart.values, ticket=backups.ticket_of(current.archive))
     with pytest.raises(ClientError, match="Remove the value"):
         chart.job()
 
@@ -210,4 +210,4 @@ def test_the_first_pod_starts_no_cluster_unless_it_knows_that_there_are_no_backu
         Archive(store, "0123456789abcdef", KEY).create()
     for stores in ([other, chart.store], [chart.store, other]):
         chart.values = backups.Values(stores)
-        assert f"backup.restore=0123456789abcdef-0  in {other}: needs the recovery key" in chart.refusal()
+        assert f"cluster 0123456789abcdef in {other} needs the recovery key" in chart.refusal()

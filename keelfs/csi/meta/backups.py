@@ -7,9 +7,10 @@ The restored cluster begins the next timeline. So a ticket works once, and is ha
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -31,7 +32,7 @@ from keelfs.objects.stores import open_store
 SECRET: Final = "keelfs-recovery"
 KEY: Final = "recovery.key"
 _GUIDE: Final = "See 'Recover from the loss of all metadata disks' in docs/operations/kubernetes-for-administrators.md"
-_SHOWN_MAX: Final = 20
+_ARCHIVES_MAX: Final = 100
 
 
 class RestoreFailed(ClientError):
@@ -49,21 +50,15 @@ class Values:
 
 
 class Found(NamedTuple):
-    """An archive in a store. `key_name`: the ID of its recovery key."""
+    """An archive in a store."""
 
     url: str
     archive: str
-    key_name: str
-    ticket: str
 
 
-def found_in(stores: Sequence[str]) -> Iterator[Found]:
-    """The archives in these stores. Needs no recovery key. Raises ClientError."""
-    for url in dict.fromkeys(stores):
-        with store_errors(f"cannot tell whether {url} has backups"), closing(open_store(url, create=False)) as store:
-            for name, key_name in archives_in(store).items():
-                newest = max([one.timeline for one in Archive(store, name, b"").bases(FIRST)], default="0")
-                yield Found(url, name, key_name, f"{name}-{int(newest.partition('-')[0])}")
+def ticket_of(archive: Archive) -> str:
+    """Raises ObjectStoreError."""
+    return f"{archive.id}-{int(max(archive.timelines(FIRST), default='0').partition('-')[0])}"
 
 
 # --- for the Job ---
@@ -96,11 +91,13 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
     cluster.run_backup("")
     say(f"the cluster's backups go to {now.store}")
     say(f"a restore needs the recovery key {key_id(key)} in the Secret {SECRET}; keep a copy of it outside Kubernetes")
-    if values.ticket and any(one.ticket == values.ticket for one in found_in(values.stores[:1])):
-        raise ClientError(
-            "the chart's value backup.restore names backups that were not restored, because a cluster still runs here. Remove "
-            f"the value, or a later outage could start a second cluster. {_GUIDE}"
-        )
+    if values.ticket:
+        with source.of_cluster(now) as opened:
+            if ticket_of(opened.archive) == values.ticket:
+                raise ClientError(
+                    "the chart's value backup.restore names backups that were not restored, because a cluster still runs here. "
+                    f"Remove the value, or a later outage could start a second cluster. {_GUIDE}"
+                )
 
 
 # --- for the first pod ---
@@ -109,34 +106,27 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
 def chosen(values: Values, key_file: Path) -> Found | None:
     """The backups that the ticket names; None if the stores have no backups at all. Raises ClientError if they have only
     others, or do not answer."""
-    others = []
-    for one in found_in(values.stores):
-        if one.ticket == values.ticket:
-            return one
-        others.append(one)
-    if not others:
+    lines = []
+    for url in dict.fromkeys(values.stores):
+        with store_errors(f"cannot tell whether {url} has backups"), closing(open_store(url, create=False)) as store:
+            for name, key_name in islice(archives_in(store).items(), _ARCHIVES_MAX):
+                try:
+                    ticket = ticket_of(Archive(store, name, backup_setup.read_key(key_name, key_file)))
+                except KeyUnusable:
+                    advice = f"put your copy into the Secret {SECRET}, as {KEY}"
+                    lines.append(f"  cluster {name} in {url} needs the recovery key {key_name}; {advice}")
+                    continue
+                if ticket == values.ticket:
+                    return Found(url, name)
+                lines.append(f"  backup.restore={ticket}  in {url}: {source.summary(store, name, key_name, key_file)}")
+    if not lines:
         return None
-    lines = [f"  backup.restore={one.ticket}  in {one.url}: {_summary(one, key_file)}" for one in others[:_SHOWN_MAX]]
-    spent = f" The present value, {values.ticket}, has been used or is wrong." if values.ticket else ""
+    spent = f" The present value, {values.ticket}, has been used, or lacks its key." if values.ticket else ""
     why = (
         "the store has the backups of a cluster, so this pod starts no new one. If all disks of that cluster are lost, restore "
         f"it with the chart's value below.{spent} For another cluster, use another bucket or prefix. {_GUIDE}"
     )
     raise ClientError("\n".join([why, *lines]))
-
-
-def _summary(found: Found, key_file: Path) -> str:
-    with store_errors(), closing(open_store(found.url, create=False)) as store:
-        return source.summary(store, found.archive, found.key_name, key_file)
-
-
-def require_key(found: Found, key_file: Path) -> None:
-    """Raises KeyUnusable."""
-    try:
-        backup_setup.read_key(found.key_name, key_file)
-    except KeyUnusable as error:
-        why = f"the restore needs the recovery key {found.key_name}; put your copy into the Secret {SECRET}, as {KEY}"
-        raise KeyUnusable(f"{why} ({error})") from error
 
 
 def restore(found: Found, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:

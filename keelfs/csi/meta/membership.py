@@ -69,7 +69,6 @@ def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles |
 def _begin(data: Path, node: NodeSettings, first: First, unfinished: Path) -> str:
     """Restore the cluster or create one, unless this pod must wait."""
     if (found := backups.chosen(first.values, first.key_file)) is not None:
-        backups.require_key(found, first.key_file)
         _require_empty(data)
         _mark(unfinished, present=True)
         told = backups.restore(found, first.key_file, data, node, first.values.until_ns)
