@@ -57,8 +57,9 @@ class Found(NamedTuple):
 
 
 def ticket_of(archive: Archive) -> str:
-    """Raises ObjectStoreError."""
-    return f"{archive.id}-{int(max(archive.timelines(FIRST), default='0').partition('-')[0])}"
+    """Only a timeline with a base counts, because an interrupted restore has begun one too. Raises ObjectStoreError."""
+    newest = max([one.timeline for one in archive.bases(FIRST)], default="0")
+    return f"{archive.id}-{int(newest.partition('-')[0])}"
 
 
 # --- for the Job ---

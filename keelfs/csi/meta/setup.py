@@ -24,6 +24,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
 from keelfs.csi.meta import addresses, backups, issuing
+from keelfs.metaserver.backup.archive import FOLDER
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.tls.certificates import CertificateError
 
@@ -117,9 +118,10 @@ async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str,
 
 
 def _make_stores(urls: Sequence[str], volume: str) -> None:
+    """Create and check the store of the backups, and that of the volume if it follows."""
     with _advising():
-        for url in dict.fromkeys(urls):
-            formatting.check_store(url, volume)
+        for url, prefix in zip(urls, (FOLDER, volume), strict=False):
+            formatting.check_store(url, prefix)
 
 
 @contextmanager
