@@ -60,7 +60,8 @@ class BackupAdmin(AdminPortService):
         if before is not None and before.archive not in ("", wanted.archive):
             why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
             with contextlib.suppress(*FAILURES):  # often that store is why the settings change
-                await asyncio.wait_for(in_thread(_end, before, why), WAIT_S / 2)
+                async with asyncio.timeout(WAIT_S / 2):
+                    await in_thread(_end, before, why)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply
@@ -76,7 +77,8 @@ class BackupAdmin(AdminPortService):
         now_s = self._resources.time.clock_ns() // 10**9
         new = BackupSettings(secrets.token_hex(8), check_store(request.store), request.secret, now_s)
         try:
-            return await asyncio.wait_for(in_thread(_continued_or_created, before, new), _STORE_S)
+            async with asyncio.timeout(_STORE_S):
+                return await in_thread(_continued_or_created, before, new)
         except FAILURES as error:
             raise AdminError(
                 errno.EIO,
