@@ -39,6 +39,10 @@ gc.set_threshold(20_000, 10, 10)
 
 os.environ.update(SUITE_SETTINGS)
 
+# Each cluster has a recovery key, and nothing ever deletes one from the home directory.
+_RECOVERY_KEYS: Final = tempfile.TemporaryDirectory(prefix="keel-recovery-")
+os.environ["KEELFS_RECOVERY_DIR"] = _RECOVERY_KEYS.name
+
 # An example that takes long says something of the machine, not of the code: pytest's own limit is for what never ends.
 settings.register_profile("patient", settings(), derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
@@ -125,6 +129,7 @@ def pytest_collection_finish() -> None:
 def pytest_unconfigure() -> None:
     if zygote.cache_info().currsize:
         zygote().close()
+    _RECOVERY_KEYS.cleanup()
 
 
 @pytest.fixture(scope="session")

@@ -81,6 +81,7 @@ class Settings:
     token_file: str = ""  # a token instead of the certificate; KEELFS_TOKEN may hold the token itself
     key_file: str | None = None  # the key of an encrypted volume; KEELFS_KEY may hold the key itself
     key_command: str | None = None  # prints that key. For both, None is no key, and an empty text is an error
+    recovery_dir: str = ""  # of the recovery keys of backups; empty: ~/.config/keelfs/recovery
     statistics: bool = True  # servers and mounts count their operations, and mounts report them
     log_level: str = "info"
     log_format: str = "console"

@@ -16,6 +16,7 @@ from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config import own_certificates
+from keelfs.config.settings import settings
 from keelfs.objects.cipher import new_key
 from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.protos import admin_pb2
@@ -23,7 +24,7 @@ from keelfs.protos import admin_pb2
 
 def usual_file(key_name: str) -> Path:
     """Where this user keeps the recovery key with this ID, unless a command is told otherwise."""
-    return own_certificates.authority().with_name("recovery") / f"{key_name}.key"
+    return Path(settings().recovery_dir or own_certificates.authority().with_name("recovery")) / f"{key_name}.key"
 
 
 def read_key(key_name: str, file: Path | None) -> bytes:
