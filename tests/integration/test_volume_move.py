@@ -38,6 +38,8 @@ def test_a_volume_moves_while_it_is_written_to(home: Path) -> None:
             stop.set()
             writing.join()
         assert "keeps its objects" in done.stderr
+        assert "still has the cluster's backups" in done.stderr
+        keelfs("backup", "setup", cluster.address, "--store", f"file://{home}/new/objects")
         os.unlink(other / "gone")
         (cluster.home / "objects").rename(cluster.home / "put away")
         cluster.unmount("other")

@@ -24,6 +24,7 @@ from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin_client import AdminClient
+from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
@@ -52,9 +53,10 @@ def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *
     if settings.store_url == url and not settings.previous_store:
         return
     with store_errors("a store does not work", "Repeat the command to continue."):
-        if not settings.previous_store and not _begin(client, volume, url, say):
-            return
         old = settings.previous_store or settings.store_url
+        if not settings.previous_store and not _begin(client, volume, url, say):
+            _tell_backups(client, old, url, say)
+            return
         copy = partial(_copy, name=name, old=old)
         say(f"volume {name} now writes to {url}; copying its data from {old}")
         _in_group(client, name, copy)
@@ -67,6 +69,14 @@ def move(client: AdminClient, name: str, url: str, say: Callable[[str], None], *
         _withdraw(volume, old)
     prefixes = f"{settings.prefix or name}/"
     say(f"all data of volume {name} is in {url}. {old} keeps its objects; those below {prefixes} are no longer used")
+    _tell_backups(client, old, url, say)
+
+
+def _tell_backups(client: AdminClient, old: str, url: str, say: Callable[[str], None]) -> None:
+    """Whoever gives up the old store would lose the backups, and then no volume frees any data."""
+    if client.status(brief=True).backup.store.rstrip("/") == old.rstrip("/"):
+        setup = command("backup", "setup", "SERVER", "--store", url)
+        say(f"{old} still has the cluster's backups. Before you give it up, run: {setup}")
 
 
 def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callable[[str], None]) -> bool:
