@@ -1,4 +1,4 @@
-"""Nodes with several Raft groups: their loss and replacement, more machines, state images and mirrors."""
+"""Nodes with several Raft groups: their loss and replacement, more machines, backups and mirrors."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ import json
 import os
 import shutil
 import signal
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from keelfs.admin.node import group_images, processes
-from keelfs.admin.node.image_download import download
-from keelfs.base.errors import ClientError
+from keelfs.admin.node import processes
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.forked import silent
 from tests.cluster import Cluster, keelfs
 from tests.keelfs.test_cli_groups import create, listed, volumes
 from tests.waiting import DEADLINE_S, wait_for
@@ -179,59 +177,45 @@ def test_a_drained_group_is_empty_and_add_revives_it(home: Path) -> None:
         assert [one["draining"] for one in listed(cluster.address)] == [False] * 3
 
 
-def test_state_images_restore_all_groups_or_one(home: Path) -> None:
+def test_the_backups_restore_all_groups_or_one(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 2)
         store(cluster.mount("mnt") / "a", "kept")
         cluster.unmount("mnt")
-        for _ in range(2):
-            cluster.keelfs("cluster", "image", "save", home / "saved", cluster.address, "--force")
-        assert len(json.loads(keelfs("cluster", "image", "show", home / "saved", "--json").stdout)) == 2
+        cluster.keelfs("backup", "verify", cluster.address)
         cluster.stop()
         assert "clean" in keelfs("fsck", "--data", cluster.data(), "--group", 2).stdout
         shutil.rmtree(cluster.data())
 
-        restore = ("cluster", "image", "restore", "--data", cluster.data(), "--name", "n1", "--listen", cluster.address)
-        assert "Raft group 2 is missing" in keelfs(*restore, home / "saved/1.image", check=False).stderr
-        assert "of Raft group 2, not 1" in keelfs(*restore, home / "saved/2.image", check=False).stderr
-        keelfs(*restore, home / "saved")
+        restore, node = (
+            ("backup", "restore", cluster.store, "--data", cluster.data()),
+            ("--name", "n1", "--listen", cluster.address),
+        )
+        keelfs(*restore, *node)
         cluster.server.start()
         until(lambda: leaders(cluster) == ["n1"] * 2, "both groups")
         assert (cluster.mount("mnt") / "a").read_text() == "kept"
         cluster.unmount("mnt")
 
+        before = datetime.now(UTC).isoformat()
         create(cluster, "later", 2)
+        cluster.keelfs("backup", "verify", cluster.address)
         cluster.stop()
         for path in cluster.data().iterdir():
             if not path.name.startswith("groups"):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
-        assert "not empty" in keelfs(*restore, home / "saved", check=False).stderr
-        keelfs(*restore, home / "saved", "--group", 1)
+        assert "not empty" in keelfs(*restore, *node, check=False).stderr
+        assert "--name and --listen" in keelfs(*restore, "--group", 1, check=False).stderr
+        keelfs(*restore, *node, "--group", 1, "--until", before)
         cluster.server.start()
         until(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 2], "the catalog with the later volume")
 
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups/2")
-        keelfs("cluster", "image", "restore", home / "saved", "--data", cluster.data(), "--group", 2)
+        keelfs(*restore, "--group", 2, "--until", before)
         cluster.server.start()
         until(lambda: leaders(cluster) == ["n1"] * 2, "both groups")
         assert volumes(cluster, 2) == ["test"]
-
-
-def test_no_state_images_are_saved_across_a_move(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The volume would be in neither image."""
-    with Cluster(home, groups=2) as cluster:
-        cluster.start("--group", 1)
-
-        def move_between(*arguments: Any, **options: Any) -> Any:
-            saved = download(*arguments, **options)
-            keelfs("volume", "move", cluster.url, "--group", 2)
-            return saved
-
-        monkeypatch.setattr(group_images, "download", move_between)
-        with cluster.admin() as client, pytest.raises(ClientError, match="volume test has moved"):
-            group_images.save(client, home / "saved", replace=False, progress=silent)
-        assert not [*home.glob("*saved*")]
 
 
 def mirror_groups(mirror: Cluster) -> list[dict[str, Any]]:

@@ -130,19 +130,19 @@ def test_init_converts_the_groups_of_a_single_server_and_adds_more(home: Path) -
 
 
 @pytest.mark.soak
-def test_a_single_server_is_told_how_to_restore_a_lost_group(home: Path) -> None:
-    url, data = keelfs("up", "-d", "--groups", 2, home / "keel").stdout.strip(), home / "keel/meta"
-    try:
-        keelfs("cluster", "image", "save", home / "saved", url)
-    finally:
-        keelfs("down", home / "keel")
-    shutil.rmtree(data / "groups/2")
-    restore = ("cluster", "image", "restore", home / "saved", "--data", data, "--group", 2)
-    node = ("--name", "n1", "--listen", (home / "keel/address").read_text().strip())
-    for more in ((), node):
-        assert "first run: keelfs cluster init" in keelfs(*restore, *more, check=False).stderr
-    keelfs("cluster", "init", "--data", data, *node)
-    keelfs(*restore)
+def test_a_single_server_restores_a_lost_group_but_not_as_a_node(home: Path) -> None:
+    with Cluster(home, groups=2) as cluster:
+        cluster.start("--group", 2)
+        cluster.keelfs("backup", "run", cluster.url)
+        cluster.stop()
+        shutil.rmtree(cluster.data() / "groups/2")
+        restore = ("backup", "restore", cluster.store, "--data", cluster.data(), "--group", 2)
+        refused = keelfs(*restore, "--name", "n1", "--listen", cluster.address, check=False)
+        assert (refused.returncode, "belongs to a single server" in refused.stderr) == (2, True)
+        keelfs(*restore)
+        cluster.server.start()
+        wait_for(lambda: [one["volumes"] for one in listed(cluster.address)] == [0, 1], "both groups", every_s=0.5)
+        cluster.keelfs("backup", "verify", cluster.address)
 
 
 @pytest.mark.soak

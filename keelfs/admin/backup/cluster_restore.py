@@ -174,7 +174,9 @@ def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
                 raise ClientError(why, exit_code=ExitCode.USAGE)
             node_directory.begin_restore(data)
             shutil.rmtree(data / group_directory.GROUPS, ignore_errors=True)
-        elif wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
+        else:
+            _require_same_kind(wanted)
+        if wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
             (data / node_directory.UNFINISHED_NAME).touch()  # so that the directory counts as empty
         directories = {group: group_directory.path(data, group) for group in groups}
         for directory in directories.values():
@@ -182,6 +184,16 @@ def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
             for name in ("wal", "changelog"):
                 shutil.rmtree(directory / name, ignore_errors=True)
     return directories
+
+
+def _require_same_kind(wanted: Wanted) -> None:
+    """The groups in a data directory are all a node's, or all a single server's."""
+    for group in {FIRST, *group_directory.further(wanted.data)} - {wanted.group}:
+        other = group_directory.path(wanted.data, group)
+        is_whole = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
+        if is_whole and node_directory.is_node(other) != (wanted.node is not None):
+            why = "a single server; leave out" if wanted.node is not None else "a node of a cluster; give its"
+            raise ClientError(f"{wanted.data} belongs to {why} --name and --listen", exit_code=ExitCode.USAGE)
 
 
 class _Stores:
