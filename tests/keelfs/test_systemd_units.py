@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node import cluster_view
+from keelfs.admin.node import protection
 from keelfs.base.background import Ready
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
+from keelfs.protos import admin_pb2
 
 UNITS = Path(__file__).resolve().parents[2] / "packaging" / "systemd"
 PREFIX = "/opt/keelfs/.venv/bin/keelfs"
@@ -58,7 +59,8 @@ def test_what_starting_again_cannot_mend() -> None:
 def test_a_node_gets_the_credentials_that_health_asks_for() -> None:
     (file,) = settings("keelfs-meta@.service")["EnvironmentFile"]
     assert file == "-/etc/keelfs/meta-%i.env"  # a file:// store needs none
-    assert "/etc/keelfs/meta-NAME.env" in cluster_view.BACKUP_ADVICE
+    failing = protection.GroupBackups(admin_pb2.BackupStatus(error="no credentials"), (), 0)
+    assert "/etc/keelfs/meta-NAME.env" in next(protection.problems(failing)).advice
 
 
 @pytest.mark.parametrize("name", ["keelfs-meta@.service", "keelfs-mount@.service", "keelfs-gateway@.service"])

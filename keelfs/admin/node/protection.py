@@ -78,7 +78,10 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     status, lag_s = group.status, group.status.lag_ms // 1000
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
-        advice = "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials"
+        advice = (
+            "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials "
+            "(under systemd: in /etc/keelfs/meta-NAME.env)"
+        )
         yield Problem(Kind.BACKUP_MISSING, "", f"the backups lack the last {age_text(lag_s)} or more: {why}", advice)
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
