@@ -29,6 +29,7 @@ import contextlib
 import fnmatch
 import json
 import os
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
@@ -228,6 +229,20 @@ class Cluster:
         for name in names:
             self.nodes[name].wait()
 
+    def lose(self) -> None:
+        """Kill all mounts and servers, and delete the servers' disks and the mounts' caches."""
+        groups = [(name, group) for name in self.nodes for group in range(1, self.groups + 1)]
+        pids = [self.group_pid(name, group) for name, group in groups if group > 1]
+        self.kill(*self.nodes)
+        for pid in filter(None, pids):
+            os.kill(pid, signal.SIGKILL)
+        for name in list(self.mounts):
+            self.kill_mount(name)
+            shutil.rmtree(self.home / f"{name}.cache", ignore_errors=True)
+        wait_for(lambda: not any(self.group_pid(*one) for one in groups), "the servers' end")
+        for name in self.nodes:
+            shutil.rmtree(self.data(name))
+
     def __enter__(self) -> Self:
         return self
 
@@ -296,8 +311,9 @@ class Cluster:
         return found
 
     def objects(self, pattern: str = "*") -> set[Path]:
-        """The files in a `file://` store. By os.walk: directories go while it looks, for which Path.rglob raises."""
-        walk = os.walk(self.home / "objects")
+        """The files in a `file://` store, without the backups. By os.walk: directories go while it looks, for which Path.rglob
+        raises."""
+        walk = [one for one in os.walk(self.home / "objects") if "_backups" not in Path(one[0]).parts]
         return {Path(folder, name) for folder, _, names in walk for name in fnmatch.filter(names, pattern)}
 
     def log(self, name: str) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import gzip
 import json
 import os
 import shutil
@@ -11,11 +13,26 @@ from typing import Any
 
 import pytest
 
+from keelfs.metaserver.backup import archiver, volume_backups
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
 
 OLD, NEW = os.urandom(200_000), os.urandom(200_001)
+
+
+pytestmark = pytest.mark.fuse
+
+
+def patch() -> None:
+    """For a server: it uploads and retries sooner."""
+    archiver.INTERVAL_S = volume_backups.INTERVAL_S = 0.1  # type: ignore[misc]
+
+
+def quick(home: Path, **more: Any) -> Cluster:
+    cluster = Cluster(home, **more)
+    cluster.server.patch = "tests.backup.test_recovery"
+    return cluster
 
 
 def told(*words: object) -> Any:
@@ -38,20 +55,6 @@ def is_archived(cluster: Cluster) -> bool:
         return not any(one.status(brief=True).backup.lag_ms for one in client.each_group().values())
 
 
-def lose_servers(cluster: Cluster) -> None:
-    """Kill all mounts and servers, and delete the servers' disks."""
-    pids = [cluster.group_pid(name, group) for name in cluster.nodes for group in range(2, cluster.groups + 1)]
-    cluster.kill(*cluster.nodes)
-    for pid in filter(None, pids):
-        os.kill(pid, 9)
-    for name in list(cluster.mounts):
-        cluster.kill_mount(name)
-        shutil.rmtree(cluster.home / f"{name}.cache", ignore_errors=True)
-    for name in cluster.nodes:
-        wait_for(lambda name=name: not any(cluster.group_pid(name, 1 + at) for at in range(cluster.groups)), "the servers' end")
-        shutil.rmtree(cluster.data(name))
-
-
 def restore(cluster: Cluster, *options: object) -> str:
     said = keelfs("backup", "restore", cluster.store, "--data", cluster.data(), *options).stderr
     cluster.server.start()
@@ -67,6 +70,7 @@ def copy_of(cluster: Cluster, backup: str, name: str) -> Path:
     return cluster.mount(name, url=cluster.url_of(name))
 
 
+@pytest.mark.soak
 def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> None:
     with Cluster(home, groups=2) as cluster:
         cluster.start("--group", 1, "--trash-days", 1)
@@ -93,7 +97,7 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         write(root / "last", b"after everything")
         wait_for(lambda: is_archived(cluster), "the log to reach the store")
 
-        lose_servers(cluster)
+        cluster.lose()
         assert "2 volumes" in restore(cluster)
         root = cluster.mount("mnt")
         assert (root / "last").read_bytes() == b"after everything"
@@ -116,9 +120,10 @@ def test_one_command_brings_back_everything_on_two_raft_groups(home: Path) -> No
         keelfs("status", "--check", cluster.address)
 
 
-@pytest.mark.parametrize("how", ["old copy", "until"])
+@pytest.mark.parametrize("how", ["until", "old copy"])
+@pytest.mark.sampled(2)
 def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> None:
-    with Cluster(home) as cluster:
+    with quick(home) as cluster:
         root = cluster.start_mounted()
         write(root / "yesterday", OLD)
         cluster.unmount("mnt")
@@ -131,7 +136,7 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         write(root / "tonight", NEW + OLD)
         wait_for(lambda: is_archived(cluster), "the log to reach the store")
 
-        lose_servers(cluster)
+        cluster.lose()
         if how == "until":
             restore(cluster, "--until", then.isoformat())
         else:
@@ -160,7 +165,7 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
 
 
 def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> None:
-    with Cluster(home) as cluster:
+    with quick(home) as cluster:
         root, store = cluster.start_mounted(), home / "backups"
         keelfs("backup", "setup", cluster.address, "--store", f"file://{store}")
         write(root / "f", OLD)
@@ -184,7 +189,7 @@ def test_a_store_that_is_away_stops_nothing_and_loses_no_data(home: Path) -> Non
 
 def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: Path) -> None:
     (home / "drill").mkdir()
-    with Cluster(home) as real, Cluster(home / "drill") as drill:
+    with quick(home) as real, quick(home / "drill") as drill:
         write(real.start_mounted() / "state", b"January")
         back_up(real)
         drill.server.start()
@@ -194,7 +199,7 @@ def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: P
         write(real.mountpoint / "state", b"June")
         back_up(real)
         own, other = (one.status()["backup"] for one in (real, drill))
-        lose_servers(real)
+        real.lose()
 
         asked = keelfs("backup", "restore", real.store, "--data", real.data(), check=False)
         assert (asked.returncode, own["archive"] in asked.stderr, other["archive"] in asked.stderr) == (2, True, True)
@@ -205,7 +210,7 @@ def test_a_restore_asks_which_cluster_is_meant_and_names_the_missing_key(home: P
 
 
 def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals_it(home: Path) -> None:
-    with Cluster(home) as cluster:
+    with quick(home) as cluster:
         root = cluster.start_mounted()
         for name in "ab":
             write(root / name, OLD)
@@ -225,15 +230,65 @@ def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals
 
 def test_a_cluster_that_comes_back_after_its_restore_leaves_the_backups_alone(home: Path) -> None:
     (home / "new").mkdir()
-    with Cluster(home) as old, Cluster(home / "new", store=old.store) as new:
+    with quick(home) as old, quick(home / "new", store=old.store) as new:
         write(old.start_mounted() / "f", OLD)
         old.unmount("mnt")
         back_up(old)
         old.server.kill()
         restore(new)
         back_up(new)
-        written = old.objects()
+        new.server.stop()  # it would go on writing
+        written = sorted((home / "objects").rglob("*"))
         old.server.start()
         wait_for(lambda: "has taken over these backups" in keelfs("status", old.address).stdout, "the old one to notice")
         assert keelfs("backup", "run", old.url, check=False).returncode == 1
-        assert old.objects() == written
+        assert sorted((home / "objects").rglob("*")) == written
+
+
+def test_the_leader_rehearses_by_itself_and_nothing_shows_the_recovery_key(home: Path) -> None:
+    with quick(home, options=("--rehearsal-interval", "1s")) as cluster:
+        cluster.server.env = {**cluster.server.env, "KEELFS_LOG_LEVEL": "debug"}
+        cluster.server.start()
+        said = [keelfs("backup", "setup", cluster.address, "--store", cluster.store, "--recovery-key", home / "key")]
+        said.append(keelfs("format", cluster.url, "--store", cluster.store))
+        with cluster.admin() as client:
+            found = wait_for(lambda: (one := client.status(brief=True).backup).rehearsed_s and one, "a rehearsal", every_s=0.1)
+            assert (found.rehearsal_error, found.rehearsal_warning) == ("", "")
+            key, status = client.backup_settings().secret, client.status().SerializeToString()
+        wait_for(lambda: not (cluster.data() / "rehearsal").exists(), "its directory to go")
+        assert (key.hex() in (home / "key").read_text(), (home / "key").stat().st_mode & 0o777) == (True, 0o600)
+        said += [
+            keelfs(*words.split(), cluster.address) for words in ("watch --history", "watch --history --json", "status --json")
+        ]
+        assert "set_backups" in said[-2].stdout
+        said.append(keelfs("doctor", cluster.url, "--bundle", home / "bundle.tar.gz", check=False))
+        stored = [path.read_bytes() for path in (home / "objects").rglob("[!.]*") if path.is_file()]
+        texts = [cluster.log("n1"), *[one.stdout + one.stderr for one in said]]
+        shown = b"".join([status, gzip.decompress((home / "bundle.tar.gz").read_bytes()), *stored, *map(str.encode, texts)])
+        forms = (key, key.hex().encode(), base64.b64encode(key), repr(key)[2:-1].encode())
+        assert [form for form in forms if form in shown] == []
+
+
+@pytest.mark.soak
+def test_three_nodes_are_restored_as_one_to_which_the_others_are_added(home: Path) -> None:
+    with Cluster(home, 3) as cluster:
+        write(cluster.start_mounted() / "before", OLD)
+        cluster.kill(cluster.leader())
+        write(cluster.mountpoint / "after the failover", NEW)
+        cluster.leader()
+        wait_for(lambda: not keelfs("backup", "verify", cluster.address, check=False).returncode, "the new leader's backups")
+        assert len(list((home / "objects").glob("_backups/*/bases/1/*/*"))) == 1
+        cluster.lose()
+        for name, node in cluster.nodes.items():
+            place = ("--data", cluster.data(name), "--name", name, "--listen", cluster.place(name).listen)
+            begin = ("backup", "restore", cluster.store) if name == "n1" else ("cluster", "add", cluster.address)
+            cluster.keelfs(*begin, *place, "--certs", cluster.plan.certs)
+            node.start()
+            if name != "n1":
+                cluster.keelfs("cluster", "promote", name, cluster.address)
+        cluster.same_state()
+        cluster.kill("n1")
+        root = cluster.mount("mnt")
+        assert {one.name: one.read_bytes() for one in root.iterdir()} == {"before": OLD, "after the failover": NEW}
+        write(root / "later", OLD)
+        keelfs("backup", "verify", cluster.address)

@@ -12,8 +12,6 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from stream_peer import Harness, serving
-
 from keelfs.metaserver.replica.replication import Replication
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
@@ -21,6 +19,7 @@ from keelfs.raft.api import PeerProgress, ReplicatorStatus
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
 from keelfs.raft.log.syncer import SyncCounters
 from keelfs.raft.membership import Member, Membership
+from tests.metaserver.stream_peer import Harness, serving
 
 CLUSTER_ID = "c0000000-0000-0000-0000-000000000000"
 
