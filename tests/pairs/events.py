@@ -107,9 +107,32 @@ def dump_and_load(stage: Stage) -> list[Path]:
 
 def backup_and_restore(stage: Stage) -> list[Path]:
     name = f"restored{next(_NUMBERS)}"
-    stage.run("volume", "backup", "run", stage.cluster.url)
-    stage.run("volume", "backup", "restore", stage.cluster.store, stage.url(name), "--volume", VOLUME)
+    [made] = stage.json("backup", "run", stage.cluster.url)
+    stage.run("backup", "restore", stage.cluster.url, stage.url(name), "--backup", made["name"])
+    stage.run("backup", "delete", stage.cluster.url, made["name"], "--yes")
     return [stage.cluster.mount(name, url=stage.url(name))]
+
+
+def rehearsal(stage: Stage) -> list[Path]:
+    stage.run("backup", "verify", stage.cluster.url)
+    return []
+
+
+def restored_cluster(stage: Stage) -> list[Path]:
+    """The server and its disk are lost. Not in EVENTS, because it ends all sessions, with what features hold open."""
+    cluster, mounts = stage.cluster, dict(stage.cluster.mounts)
+    stage.end_clients()
+    with cluster.admin() as client:
+        store = client.backup_settings().store
+        for group in client.each_group().values():
+            group.run_backup("")
+    cluster.lose()
+    stage.run("backup", "restore", store, "--data", cluster.data())
+    cluster.server.start()
+    for name, mount in mounts.items():
+        mount.start()
+        cluster.mounts[name] = mount
+    return []
 
 
 def another_store(stage: Stage) -> list[Path]:
@@ -202,4 +225,5 @@ EVENTS: Final[tuple[Event, ...]] = (
     backup_and_restore,
     quarantine,
     mirror,
+    rehearsal,
 )

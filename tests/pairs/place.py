@@ -136,6 +136,12 @@ class Stage:
         keys.add("team")
         return self.held.enter_context(Gateway(keys, url=f"{self.cluster.url}/{self.directory}"))
 
+    def end_clients(self) -> None:
+        """Close what features hold open, and end all clients but the mounts. The next use starts new ones."""
+        self.held.close()
+        for name in ("volume", "gateway"):
+            vars(self).pop(name, None)
+
     def url(self, volume: str) -> str:
         """Of another volume of the same server."""
         return f"{self.cluster.url.rpartition('/')[0]}/{volume}"

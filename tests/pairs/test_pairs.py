@@ -38,6 +38,8 @@ from tests.pairs.events import (
     killed_server,
     killed_worker,
     new_keys,
+    rehearsal,
+    restored_cluster,
     start_mirror,
     sync_and_back,
 )
@@ -104,7 +106,7 @@ def in_use(stage: Stage) -> list[tuple[Place, Check]]:
     return use_all(stage)
 
 
-def use_all(stage: Stage) -> list[tuple[Place, Check]]:
+def use_all(stage: Stage, title: str = "in-use") -> list[tuple[Place, Check]]:
     """Every feature, each in a place of its own, with what it holds open."""
     used = []
     for feature in FEATURES:
@@ -112,7 +114,7 @@ def use_all(stage: Stage) -> list[tuple[Place, Check]]:
             continue
         if feature is submount:  # events unmount the volume; tests/system has submounts under faults
             continue
-        place = stage.place(f"in-use-{feature.__name__}")
+        place = stage.place(f"{title}-{feature.__name__}")
         stage.held.enter_context(place.held)
         used.append((place, feature(place)))
     return used
@@ -242,6 +244,31 @@ def test_everything_is_in_use_below_a_junction(home: Path, takeover: bool, is_po
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("kind", ["plain", "token", "encrypted", "moved"])
+def test_a_restored_cluster_has_what_every_feature_has_made_and_every_feature_works(
+    home: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    if kind == "encrypted":
+        keelfs("volume", "key", "create", home / "key")
+        monkeypatch.setenv("KEELFS_KEY_FILE", str(home / "key"))
+    with Stage(home, "team" if kind == "token" else "", raft_groups=1 + (kind == "moved")) as stage:
+        stage.start()
+        places = [place for place, _ in use_all(stage, "before")]
+        for event in (another_raft_group, another_store) if kind == "moved" else ():
+            event(stage)
+        sync_file_system(*stage.tops)
+        wanted = [seen(place.there) for place in places], seen_in_snapshots(stage.tops[1])
+        restored_cluster(stage)
+        assert [seen(place.there) for place in places] == wanted[0]
+        assert seen_in_snapshots(stage.tops[1]) == wanted[1]
+        in_use = use_all(stage, "after")
+        for event in (garbage_collection, rehearsal):
+            happen(stage, event, in_use)
+        for place in places:
+            place.check()
+
+
+@pytest.mark.soak
 def test_a_snapshot_is_read_and_mounted_while_there_is_no_leader(home: Path) -> None:
     with Stage(home, proxied=True) as stage:
         stage.start()
@@ -285,9 +312,9 @@ def test_snapshots_outlast_the_promotion_of_a_mirror(home: Path) -> None:
         wanted = seen_in_snapshots(source.tops[1])
         assert len(wanted) == 2
         mirror = start_mirror(source, "promoted")
-        assert "is a mirror" in mirror.keelfs("volume", "backup", "run", mirror.url, check=False).stderr
+        assert "is a mirror" in mirror.keelfs("backup", "run", mirror.url, check=False).stderr
         keelfs("mirror", "promote", mirror.address, "--yes")
-        mirror.keelfs("volume", "backup", "run", mirror.url)
+        mirror.keelfs("backup", "run", mirror.url)
         file = source.cluster.mount("writer", url=mirror.url) / place.name / "file"
 
         def overwritten() -> bool:
