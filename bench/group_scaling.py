@@ -96,7 +96,7 @@ def cluster(home: Path, groups: int, quota: float) -> Iterator[RaftGroups]:
     """With the volume vN in each group N. `quota`: of a core, for each group."""
     with ExitStack() as stack:
         enter = [stack.enter_context(cpu_quota(f"{groups}-{number}", quota)) for number in range(groups)]
-        made = stack.enter_context(raft_groups(home, groups, options=("--backup-check=0s",)))  # its calls would count
+        made = stack.enter_context(raft_groups(home, groups))
         with made.supervisor.admin() as client:
             for number in range(1, groups + 1):
                 create_volume(client, f"v{number}", {"store": made.store, "backup_interval_s": 0}, group=number)

@@ -71,7 +71,7 @@ def mounted(system: System) -> Iterator[Running]:
 
         for client in ("admin", "team"):
             make_missing(home, client, ["server"], ["127.0.0.1"])
-        serving = ("server", f"--data={home}/data", f"--listen=127.0.0.1:{port}", "--backup-check=0s", *metrics())
+        serving = ("server", f"--data={home}/data", f"--listen=127.0.0.1:{port}", "--rehearsal-interval=0s", *metrics())
         start(keelfs("server", *serving))
         wait_until(lambda: answers(port + 1), "the server does not start", log)
         run(keelfs("admin", "format", url, f"--store=file://{home}/objects"))

@@ -44,7 +44,7 @@ _NUMBER: Final = struct.Struct("i")
 #: Modules and packages that most commands, servers or mounts import only when they run.
 _ON_DEMAND: Final = (
     *("keelfs.admin.backup", "keelfs.admin.fsck", "keelfs.admin.node", "keelfs.admin.stores", "keelfs.admin.volume"),
-    *("keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
+    *("keelfs.admin.dump", "keelfs.client.group", "keelfs.objects", "keelfs.raft.cluster"),
     *(
         "cryptography.hazmat.backends.openssl.backend",
         "encodings.idna",

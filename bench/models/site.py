@@ -86,7 +86,7 @@ class Site:
         os.environ.update(
             KEELFS_TLS_CA=f"{certs}/ca.crt", KEELFS_TLS_CERT=f"{certs}/admin.crt", KEELFS_TLS_KEY=f"{certs}/admin.key"
         )
-        serving = ["server", f"--data={self.home}/meta", f"--listen={address}:7420", "--backup-check=0s"]
+        serving = ["server", f"--data={self.home}/meta", f"--listen={address}:7420", "--rehearsal-interval=0s"]
         identity = [f"--tls-ca={certs}/ca.crt", f"--tls-cert={certs}/server.crt", f"--tls-key={certs}/server.key"]
         server = self.start("metadata", META, [*_KEELFS, *serving, *identity])
         self.endpoint, self.objects = self.start_store(9000)

@@ -125,6 +125,7 @@ def _serve(data: Path, log: Path, meter: Any) -> None:
         return ready
 
     os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), sys.stderr.fileno())
-    sys.argv = ["keelfs", "server", "--data", str(data), "--session-ttl", "1h", "--delete-delay", "0s", "--backup-check", "0"]
+    sys.argv = ["keelfs", "server", "--data", str(data), "--session-ttl", "1h", "--delete-delay", "0s"]
+    sys.argv += ["--rehearsal-interval", "0"]
     with mock.patch.object(Server, "start", metered):
         main()

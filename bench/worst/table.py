@@ -408,11 +408,21 @@ def _repair(w: Inputs) -> Iterator[None]:
     w.admin.call("Admin.Repair", changes=[{"key": key, "expected": digest(b"x"), "remove": True} for key in added])
 
 
+def _back_up(w: Inputs) -> Iterator[None]:
+    """Write the first base, then make an earlier backup, and delete it."""
+    key = w.leader.plan.directory / "recovery.key"
+    yield
+    w.leader.keelfs("backup", "setup", w.leader.node.listen, "--store", w.store, "--recovery-key", str(key))
+    made = w.admin.call("Admin.RunBackup", volume=VOLUME)
+    w.admin.call("Admin.KeptForBackups", volume=VOLUME)
+    w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=made.uuid, name=made.name)
+
+
 def _load(w: Inputs) -> Iterator[None]:
     """The restore reports that the slices have no objects. The next row checks the metadata."""
     url = w.leader.url("restored")
     yield
-    w.leader.keelfs("volume", "backup", "restore", w.store, url, "--volume", VOLUME, allowed=ExitCode.PARTIAL)
+    w.leader.keelfs("backup", "restore", w.leader.url(VOLUME), url, allowed=ExitCode.PARTIAL)
 
 
 def _destroy(w: Inputs) -> Iterator[None]:
@@ -499,8 +509,7 @@ WORST: Final[dict[str, Row]] = {
     "Changelog.Watch": _in_volume("Changelog.Watch", path=_WIDE, once=True),
     "Changelog.Follow": _follow,
     **_rows("Admin.Repair Repair", _repair),
-    "Admin.RunBackup": _in_volume("Admin.RunBackup"),
-    "Admin.BackupSnapshots": _in_volume("Admin.BackupSnapshots"),
+    **_rows("Admin.SetBackups SetBackups Admin.RunBackup Admin.KeptForBackups Admin.DeleteBackup", _back_up),
     **_rows("Admin.BeginLoad BeginLoad Admin.LoadNodes LoadNodes Admin.FinishLoad FinishLoad", _load),
     **_rows("Admin.DestroyVolume DestroyVolume", _destroy),
 }
@@ -510,7 +519,7 @@ WITHOUT_ROW: Final = {
         *("confirm", "await_heard", "return_room", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore"),
-        *("Admin.NoteStall", "report_owner", "SkipNumbers"),
+        *("Admin.NoteStall", "report_owner", "SkipNumbers", "Admin.GetBackups", "Admin.NoteRehearsal", "NoteRehearsal"),
         *("Admin.ListGroups", "Admin.SetGroup", "Admin.ReadCatalog", "Admin.SetPlace", "SetGroup", "SetPlace", "JoinCatalog"),
         *[name for name in CALLS if name.startswith("Mirror.")],
     ),

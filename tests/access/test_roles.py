@@ -56,7 +56,11 @@ EXPECTED = {
     "Admin.MoveStep": ("", {"group": 2}),
     "Admin.Dump": ("", VOL),
     "Admin.RunBackup": ("operator", VOL),
-    "Admin.BackupSnapshots": ("", VOL),
+    "Admin.SetBackups": ("", {}),
+    "Admin.GetBackups": ("", {}),
+    "Admin.DeleteBackup": ("", {"uuid": "a", "name": "none"}),
+    "Admin.KeptForBackups": ("", VOL),
+    "Admin.NoteRehearsal": ("", {}),
     "Admin.BeginLoad": ("", {"name": "loaded"}),
     "Admin.LoadNodes": ("", {"volume_id": 1}),
     "Admin.FinishLoad": ("", {"volume_id": 1}),
@@ -152,7 +156,7 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site
         assert (await admin.ok("Admin.Status")).soft_exceeded[0].path == b"/d"
         assert not (await call.ok("Admin.Status")).soft_exceeded[0].path
         assert is_denied(await call("Admin.ListGrants", name="mount"))
-        for changes in ({"backup_count": 1, "store": "file:///mine"}, {"backup_last_s": 1}, []):
+        for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):
             assert is_denied(await call("Admin.SetVolume", name="vol", settings_json=json.dumps(changes)))
 
 

@@ -138,7 +138,7 @@ class Scraped(Cluster):
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scraped]:
-    with Scraped(tmp_path_factory.mktemp("top"), 3, ("--backup-check", "0")) as cluster:
+    with Scraped(tmp_path_factory.mktemp("top"), 3, ("--rehearsal-interval", "0")) as cluster:
         cluster.start()
         with many_sessions(cluster.url, SESSIONS):
             yield cluster

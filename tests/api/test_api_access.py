@@ -59,7 +59,8 @@ def test_an_ordinary_user_without_a_home_needs_only_a_url(cluster: Cluster) -> N
     keelfs.Volume(team.url).close()  # the user may not be able to read this checkout
     shutil.chown(cluster.home / "objects", ALICE.uid)
     for path in (cluster.home / "objects").rglob("*"):
-        shutil.chown(path, ALICE.uid)
+        with contextlib.suppress(FileNotFoundError):  # a temporary file of the backups
+            shutil.chown(path, ALICE.uid)
     assert as_user(ALICE, work) == [team.url, "/new/file", None, 3, errno.EACCES]
     assert ((team.whole / "copy/file").read_text(), (team.whole / "new/file").stat().st_uid) == ("old\n", ALICE.uid)
     assert not was_refused(team)

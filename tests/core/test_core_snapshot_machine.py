@@ -44,6 +44,7 @@ OF_SNAPSHOTS = b"awnjiyvx"
 OF_CLUSTER = {
     *(e.MirrorRecord, e.EndMirror, e.TurnMirror, e.NoteMirror, e.ForgetMirror, e.MirrorStore),
     *(e.Fence, e.AddGrant, e.RevokeGrant, e.SkipNumbers, e.RaiseFormat, e.SetGroup, e.SetPlace, e.JoinCatalog),
+    *(e.SetBackups, e.NoteRehearsal),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)
 }
 NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)

@@ -249,7 +249,7 @@ def test_a_mirror_without_counters_would_be_found_out() -> None:
 
 
 def test_only_a_change_of_a_store_moves_data() -> None:
-    assert not e.SetVolume(1, json.dumps({"backup_error": "cannot write to the store"})).moves_data
+    assert not e.SetVolume(1, json.dumps({"store_lost": "another cluster has the store"})).moves_data
     assert e.SetVolume(1, '{"far_store":""}').moves_data
     assert e.SetVolume(1, '{"st\\u006fre":"file:///a"}').moves_data
 

@@ -55,6 +55,7 @@ def any_has(top: Path, wanted: bytes) -> bool:
 def server(module_home: Path) -> Iterator[Cluster]:
     with Cluster(module_home, env=CREDENTIALS) as running:
         running.server.start()
+        running.keelfs("backup", "setup", running.address, "--store", f"file://{module_home}/backups")
         yield running
 
 
@@ -92,14 +93,15 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
     in_records = any_has(held.state, MARKER)  # a dropped record keeps its bytes
     held.end()
     server.keelfs("volume", "dump", url, home / f"{name}.dump")
-    server.keelfs("volume", "backup", "run", url)
+    server.keelfs("backup", "run", url)
     with contextlib.closing(open_store(store)) as opened:
         objects = {one.key: bytes(opened.get(one.key)) for one in opened.list("") if name in one.key}
     dump = (home / f"{name}.dump").read_bytes()
-    backups = [data for key, data in objects.items() if key.startswith("_backups/") and data.startswith(dump[:8])]
+    backups = [path.read_bytes() for path in (home / "backups").rglob("[!.]*") if path.is_file()]
     assert backups
+    assert not any(MARKER in data for data in backups)
     assert any(path.is_file() for path in (home / f"{name}.cache").rglob("*_*_*"))
-    dumped = b"".join(map(unpacked, [dump, *backups]))
+    dumped = unpacked(dump)
     if key:
         secret = Path(str(key[1])).read_bytes().strip()
         for form in (secret, bytes.fromhex(secret.decode())):
@@ -118,8 +120,7 @@ def places_with_marker(server: Cluster, name: str, store: str, key: tuple[object
 
 
 def unpacked(dump: bytes) -> bytes:
-    is_backup = dump.startswith(dump_frames.FrameWriter().start(dump_frames.OF_RECORDS))
-    frames = dump_frames.frames(io.BytesIO(dump).read, dump_frames.OF_RECORDS if is_backup else dump_frames.VERSION)
+    frames = dump_frames.frames(io.BytesIO(dump).read)
     return dump + b"".join(frame.message for frame in frames)
 
 

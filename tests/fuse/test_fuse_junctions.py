@@ -546,15 +546,15 @@ def test_a_mount_at_a_mirror_crosses_junctions(home: Path) -> None:
 
 
 @pytest.mark.soak
-def test_a_restored_backup_has_the_junctions_of_its_last_increment(site: Site) -> None:
+def test_a_restored_copy_has_empty_directories_for_the_junctions_of_its_backup(site: Site) -> None:
     outer, run = site.attach("a"), site.cluster.keelfs
-    url = site.cluster.url_of(outer)
+    url, restored = site.cluster.url_of(outer), site.cluster.url_of("restored")
     site.attach("a/old")
-    run("volume", "backup", "run", url)
+    run("backup", "run", url)
     run("volume", "detach", site.here / "a/old")
     inner = site.attach("a/new")
-    run("volume", "backup", "run", url)
-    store, restored = site.json("volume", "show", url)["settings"]["store"], site.cluster.url_of("restored")
-    run("volume", "backup", "restore", store, restored, "--volume", outer)
-    assert site.json("volume", "junctions", restored) == [{"path": "new", "volume": inner}]
+    run("backup", "run", url)
+    assert f"cannot change these volumes: {inner}\n" in run("backup", "restore", url, restored).stderr
+    assert site.json("volume", "junctions", restored) == []
+    assert site.json("volume", "junctions", url) == [{"path": "new", "volume": inner}]
     run("fsck", restored)

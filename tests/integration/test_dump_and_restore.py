@@ -63,8 +63,8 @@ def seen(root: Path) -> dict[str, Any]:
 
 
 def backups(store: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(keelfs("volume", "backup", "list", store, "--json").stdout)
-    return found
+    found: list[dict[str, Any]] = json.loads(keelfs("backup", "list", store, "--json").stdout)
+    return [one for one in found if one["name"] != "latest"]
 
 
 def keep_house(url: str) -> None:
@@ -88,7 +88,7 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
         (root / "scratch" / "checkpoint").write_bytes(os.urandom(2_000_000))
         left_out = wait_for(lambda: list((home / "objects").rglob("*_0_2000000")), "the upload")
         (root / "d1" / "closed, not synced").write_bytes(os.urandom(300_000))
-        keelfs("volume", "backup", "run", lost.url)
+        keelfs("backup", "run", lost.url)
         shutil.rmtree(root / "scratch")
         wanted = seen(root)
         wait_for(lambda: not left_out[0].exists(), "the data that was left out to go")
@@ -99,39 +99,43 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
             (root / "d0" / "e0").rename(root / "d0" / "e1" / name) if name == "d2" else (root / name).write_text(name)
             sync_file_system(root)
             keelfs("compact", lost.url)
-            keelfs("volume", "backup", "run", lost.url)
+            keelfs("backup", "run", lost.url)
         wanted_last = seen(root)
         oldest, deleted, *later = [one["name"] for one in backups(store)]
-        assert backups(store)[2]["base"] == deleted
-        keelfs("volume", "backup", "delete", lost.url, deleted, "--yes")
+        keelfs("backup", "delete", lost.url, deleted, "--yes")
         listed = keelfs("snapshot", "list", root).stdout
         assert [f"backup-{name}" in listed for name in (deleted, oldest, *later)] == [False, *[True] * (1 + len(later))]
         assert not (root / ".snapshots").exists()
-        assert "keelfs volume backup restore" in keelfs("snapshot", "restore", root, f"backup-{oldest}", check=False).stderr
+        assert "keelfs backup restore" in keelfs("snapshot", "restore", root, f"backup-{oldest}", check=False).stderr
         shutil.rmtree(root / "d0")
         (root / "big").unlink()
+        wanted_latest = seen(root)
         keelfs("compact", lost.url)
         wait_for(lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_doomed"], "the deletes")
         keep_house(lost.url)
+        keelfs("backup", "verify", lost.url)
         lost.server.kill()
         lost.kill_mount("mnt")
     shutil.rmtree(first)
 
+    def blocks() -> int:
+        return sum(len(names) for _, _, names in os.walk(home / "objects" / VOLUME / "chunks"))
+
     with Cluster(second, store=store) as found:
+        keelfs("backup", "restore", store, "--data", found.data())
         found.server.start()
-        keelfs("volume", "backup", "restore", store, found.url, "--adopt", "--backup", oldest)  # the wrong one
-        assert "backups and data stay" in keelfs("volume", "destroy", found.url, "--yes", "--force").stderr
-        keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
-        keelfs("volume", "backup", "restore", store, found.url_of("oldest"), "--volume", VOLUME, "--backup", oldest)
-        assert seen(found.mount("oldest", url=found.url_of("oldest"))) == wanted
-        found.unmount("oldest")
-        keelfs("volume", "destroy", found.url_of("oldest"), "--yes", "--force")
-        before = len(list((home / "objects").rglob("*_*_*")))
-        keelfs("volume", "backup", "delete", found.url, "--adopted", "--yes")
+        for name, then in ((oldest, wanted), (later[-1], wanted_last)):
+            keelfs("backup", "restore", store, found.url_of("copy"), "--volume", VOLUME, "--backup", name)
+            assert seen(found.mount("copy", url=found.url_of("copy"))) == then
+            found.unmount("copy")
+            keelfs("volume", "destroy", found.url_of("copy"), "--yes", "--force")
+        before, root = blocks(), found.mount("mnt")
+        for name in (oldest, *later):
+            keelfs("backup", "delete", found.url, name, "--yes")
+        wait_for(lambda: blocks() < before, "the data of the backups to go")
         keep_house(found.url)
-        assert len(list((home / "objects").rglob("*_*_*"))) < before
-        assert seen(found.mount("mnt")) == wanted_last
+        assert seen(root) == wanted_latest
 
 
 def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
@@ -139,25 +143,26 @@ def test_a_lost_cluster_is_restored_from_the_store_alone(home: Path) -> None:
     first, second = home / "first", home / "second"
     first.mkdir()
     second.mkdir()
-    with Cluster(first, options=("--backup-check", "200ms"), store=store) as lost:
+    with Cluster(first, store=store) as lost:
         lost.start_mounted()
         fill(lost.mountpoint, seed=1)
         sync_file_system(lost.mountpoint)
         wanted = seen(lost.mountpoint)
-        written = time.time()
         keelfs("volume", "set", lost.url, "--backup-interval", "1s", "--backups", "2")
-        wait_for(lambda: [one for one in backups(store) if one["created_s"] > written], "an automatic backup")
+        wait_for(lambda: backups(store), "an automatic backup")
         lost.server.kill()
         lost.kill_mount("mnt")
     shutil.rmtree(first)
 
     with Cluster(second, store=store) as found:
+        keelfs("backup", "restore", store, "--data", found.data())
         found.server.start()
-        keelfs("volume", "backup", "restore", store, found.url, "--adopt")
         keep_house(found.url)
         again = found.mount("mnt")
         assert seen(again) == wanted
-        keelfs("volume", "backup", "delete", found.url, "--adopted", "--yes")
+        keelfs("volume", "set", found.url, "--backup-interval", "0")
+        for one in backups(store):
+            keelfs("backup", "delete", found.url, one["name"], "--yes")
         # It is a volume as any other: what it deletes goes from the store, what it writes does not meet what was there.
         objects = home / "objects"
         before = {path for path in objects.rglob("*_*_*") if "chunks" in path.parts}
@@ -305,12 +310,12 @@ def test_a_load_and_a_restore_name_the_files_that_lack_data(home: Path) -> None:
         sync_file_system(cluster.mountpoint)
         keelfs("volume", "dump", cluster.url, home / "dump")
         keelfs("volume", "load", home / "dump", cluster.url_of("whole"))
-        assert "whole" not in keelfs("volume", "backup", "run", cluster.mountpoint).stderr  # a path names one volume
+        assert "whole" not in keelfs("backup", "run", cluster.mountpoint).stderr  # a path names one volume
         for path in lost:
             path.unlink()
         for done in (
             keelfs("volume", "load", home / "dump", cluster.url_of("loaded"), check=False),
-            keelfs("volume", "backup", "restore", cluster.store, cluster.url_of("restored"), "--volume", "test", check=False),
+            keelfs("backup", "restore", cluster.store, cluster.url_of("restored"), "--volume", "test", check=False),
         ):
             assert done.returncode == 3, done.stderr
             assert "/damaged" in done.stderr

@@ -75,6 +75,6 @@ def test_a_hostile_tenant_causes_no_election_and_no_error_for_its_neighbour(home
         assert not elections
         for name in ("hostile", "innocent"):
             cluster.unmount(name)
-        cluster.keelfs("volume", "backup", "run", cluster.url, "--on-server")
+        cluster.keelfs("backup", "run", cluster.url)
         cluster.keelfs("fsck", cluster.url)
         cluster.same_state()

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -219,7 +220,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         (mount / "file").write_bytes(data)
         (mount / "removed").write_bytes(data)
         (mount / "removed").unlink()
-        cluster.keelfs("volume", "backup", "run", cluster.url)
+        cluster.keelfs("backup", "run", cluster.url)
         cluster.keelfs("volume", "dump", cluster.url, home / "dump")
         cluster.keelfs("volume", "load", home / "dump", cluster.url_of("copy"))
         changes = client.watch(changelog_pb2.WatchRequest(volume=VOLUME, now=True))
@@ -234,7 +235,7 @@ def test_commands_work_on_a_volume_that_has_moved(home: Path) -> None:
         assert "removed" in cluster.keelfs("trash", "list", cluster.url).stdout
         cluster.keelfs("trash", "restore", mount, "removed")
         assert (mount / "removed").read_bytes() == data
-        for words in (("volume", "backup", "run"), ("compact",), ("volume", "claim"), ("fsck",), ("quota", "check")):
+        for words in (("backup", "run"), ("compact",), ("volume", "claim"), ("fsck",), ("quota", "check")):
             cluster.keelfs(*words, cluster.url)
         # The store's record now has the addresses of group 2, and still the id of group 1.
         adopted = cluster.keelfs("volume", "load", home / "dump", cluster.url_of("thief"), "--adopt", check=False)
@@ -302,13 +303,14 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
 def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volume_nor_takes_its_objects(home: Path) -> None:
     with Cluster(home, groups=2, plan=local_plan.make_cluster(home, 1, 3)) as cluster:
         cluster.start("--group", 2)
-        cluster.keelfs("cluster", "image", "save", home / "images", cluster.address)
+        cluster.keelfs("backup", "run", cluster.url)
+        before = datetime.now(UTC).isoformat()
         move(cluster, 1)
         (cluster.mount("mnt") / "new").write_bytes(data := os.urandom(1 << 20))
         cluster.unmount("mnt")
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups" / "2")
-        cluster.keelfs("cluster", "image", "restore", home / "images", "--data", cluster.data(), "--group", 2)
+        cluster.keelfs("backup", "restore", cluster.store, "--data", cluster.data(), "--group", 2, "--until", before)
         cluster.server.start()
         with cluster.admin() as client:
             wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")

@@ -4,7 +4,6 @@ over.
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 from pathlib import Path
@@ -16,7 +15,7 @@ from tests.waiting import wait_for
 
 def cluster_at(home: Path, store: str) -> Cluster:
     home.mkdir()
-    return Cluster(home, options=("--backup-check", "0"), store=store)
+    return Cluster(home, store=store)
 
 
 def test_adoption_by_another_spelling_of_the_store_is_refused(home: Path) -> None:
@@ -52,17 +51,19 @@ def test_a_second_adoption_keeps_the_data_of_the_first_adopters_backups(home: Pa
         (first.mountpoint / "f").write_bytes(b"x" * 100_000)
         sync_file_system(first.mountpoint)
         keelfs("volume", "dump", first.url, home / "late")
+        archives = [first.status()["backup"]["archive"]]
     with cluster_at(home / "second", store) as second:
         second.server.start()
         keelfs("volume", "load", home / "late", second.url, "--adopt")
-        (backup,) = json.loads(keelfs("volume", "backup", "run", second.url, "--json").stdout)
+        keelfs("backup", "setup", second.address, "--store", store)
+        keelfs("backup", "run", second.url)
+        archives.append(second.status()["backup"]["archive"])
     with cluster_at(home / "third", store) as third:
         third.server.start()
         keelfs("volume", "load", home / "early", third.url, "--adopt")
-        assert collected(third.url) == 1
-        assert backup["name"] in keelfs("volume", "backup", "delete", third.url, "--adopted", "--yes").stderr
-        assert collected(third.url) == 1
-        assert "free the data" in keelfs("volume", "backup", "delete", third.url, backup["name"], "--yes").stderr
+        for archive in archives:
+            assert collected(third.url) == 1
+            assert "now frees the objects" in keelfs("backup", "delete", store, "--cluster", archive, "--yes").stderr
         assert collected(third.url) == 0
 
 
@@ -72,9 +73,9 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
         first.start_mounted()
         (first.mountpoint / "f").write_bytes(b"x" * 100_000)
         sync_file_system(first.mountpoint)
-        keelfs("volume", "backup", "run", first.url)
+        keelfs("volume", "dump", first.url, home / "dump")
         second.server.start()
-        restore = ("volume", "backup", "restore", f"file://{home}/first/../objects/", second.url, "--adopt")
+        restore = ("volume", "load", home / "dump", second.url, "--adopt", "--store", f"file://{home}/first/../objects/")
         refused = keelfs(*restore, check=False)
         assert refused.returncode == 1
         assert "belong to volume 'test' of cluster" in refused.stderr
@@ -87,8 +88,6 @@ def test_a_cluster_that_lives_keeps_its_objects_and_a_lost_one_gives_them_up(hom
 
         # It comes back, and must not delete what has another owner now.
         first.server.start()
-        with first.admin() as client:  # the backup's snapshot would keep the file's data
-            client.backup_snapshots("test", delete=list(client.backup_snapshots("test")))
         (first.mountpoint / "f").unlink()
         wait_for(lambda: "belong to volume" in (first.home / "mnt.log").read_text(), "the old mount to be stopped")
         assert "belong to volume" in keelfs("gc", first.url, "--delete", "--older-than", "0s", check=False).stderr

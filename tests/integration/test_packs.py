@@ -102,21 +102,12 @@ def test_a_thousand_small_files_need_few_objects_and_give_their_space_back(home:
         cluster.keelfs("fsck", "--deep", cluster.url)
 
 
-def back_up_without_a_snapshot(cluster: Cluster) -> None:
-    """Make a backup that looks like one of a damaged volume."""
-    cluster.keelfs("volume", "backup", "run", cluster.url)
-    (complete,) = (cluster.home / "objects" / "_backups").rglob("complete")
-    facts = json.loads(complete.read_text())
-    del facts["keeps_data"]
-    complete.write_text(json.dumps(facts))
-
-
 def test_the_newest_backup_survives_compaction(home: Path) -> None:
     with Cluster(home) as cluster:
         cluster.start("--trash-days", "1")
         mount = cluster.mount("mnt", "-o", "async")
         contents = spilled(cluster, 10, 5000)
-        assert answer(cluster, "compact", cluster.url)["backup"] is None
+        cluster.keelfs("compact", cluster.url)
         (pack,) = cluster.objects(BLOCKS)
         for name in list(contents)[5:]:
             (mount / "d" / name).unlink()
@@ -126,29 +117,13 @@ def test_the_newest_backup_survives_compaction(home: Path) -> None:
         for own in (hour.parent, hour, next(hour.iterdir())):
             assert "-mindepth 3 -delete" in cluster.keelfs("file", "remove", own, "--skip-trash", check=False).stderr
         subprocess.run(["find", mount / ".trash", "-mindepth", "3", "-delete"], check=True)
-        cluster.keelfs("volume", "set", cluster.url, "--backups", "1")
-        back_up_without_a_snapshot(cluster)
-        wait_for(
-            lambda: "older backups" in cluster.keelfs("compact", "--dry-run", cluster.url).stderr, "the files to be reaped"
-        )
-        assert answer(cluster, "compact", cluster.url)["backup"]
+        wait_for(lambda: answer(cluster, "compact", "--dry-run", cluster.url)["copied_bytes"], "the files to be reaped")
+        assert answer(cluster, "compact", cluster.url)["copied_bytes"]
         wait_for(lambda: not pack.exists(), "the old pack to go")
-        with cluster.admin() as client:
-            store = json.loads(client.volumes()[0].settings_json)["store"]
         copy = cluster.url_of("copy")
-        restored = cluster.keelfs("volume", "backup", "restore", store, copy, "--volume", cluster.url.rpartition("/")[2])
-        assert "lacks data" not in restored.stderr
+        assert "lacks data" not in cluster.keelfs("backup", "restore", cluster.url, copy).stderr
+        cluster.keelfs("backup", "run", cluster.url)
         assert contents_of(cluster.mount("copy", url=copy) / "d") == contents
         assert "inodes in all volumes" in cluster.keelfs("fsck", copy).stdout
         assert " ago" in cluster.keelfs("status", cluster.url).stdout
         assert "cached by" in cluster.keelfs("file", "info", mount).stdout
-
-
-def test_compact_says_what_to_run_if_it_cannot_make_a_backup(home: Path) -> None:
-    with Cluster(home) as cluster:
-        cluster.start_mounted()
-        spilled(cluster, 2, 5000)
-        back_up_without_a_snapshot(cluster)
-        done = cluster.keelfs("compact", cluster.url + "/d", "--admin", "127.0.0.1:1", check=False)
-        assert done.returncode == 3
-        assert done.stderr.endswith(f"make one now with: keelfs volume backup run {cluster.url}\n")

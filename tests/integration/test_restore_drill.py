@@ -125,11 +125,11 @@ def test_a_volume_with_everything_comes_back(kind: str, home: Path, request: pyt
         drill.run("volume", "dump", root / "d1", home / "part")
         drill.run("volume", "dump", "--verify", home / "whole")
         drill.run("volume", "dump", "--verify", home / "part")
-        drill.run("volume", "backup", "run", cluster.url)
+        drill.run("backup", "run", cluster.url)
         server = cluster.url.rpartition("/")[0]
         drill.run("volume", "load", home / "whole", f"{server}/loaded")
         drill.run("volume", "load", home / "part", f"{server}/part")
-        drill.run("volume", "backup", "restore", store.url, f"{server}/restored", "--volume", VOLUME)
+        drill.run("backup", "restore", store.url, f"{server}/restored", "--volume", VOLUME)
         for name in ("loaded", "restored"):
             copy = cluster.mount(name, url=f"{server}/{name}")
             assert seen(copy) == wanted

@@ -136,16 +136,25 @@ def test_health_says_that_a_server_has_no_credentials(moto: int, home: Path, mon
         found: dict[str, Any] = json.loads(keelfs("status", "--check", cluster.address, "--json", check=False).stdout)
         return found
 
-    often = ("--backup-check", "300ms")
-    with closing(Bucket(moto)) as store, Cluster(home, options=often, store=store.url, env=store.env) as cluster:
-        cluster.start()
-        wait_for(lambda: health()["health"] == "degraded", "the missing credentials to be noticed")
+    with closing(Bucket(moto)) as store, Cluster(home, store=store.url, env=store.env) as cluster:
+        cluster.server.start()
+        said = cluster.keelfs("format", cluster.url, "--store", store.url).stderr
+        assert "this cluster has no backups" in said
+        assert "credentials" in said
         [problem] = health()["problems"]
-        assert "has no backup yet" in problem["text"]
-        assert "credentials" in problem["advice"]
-        cluster.keelfs("volume", "backup", "run", cluster.url)
+        assert "no backup protects" in problem["text"]
+        cluster.server.stop()
+        bare, cluster.server.env = cluster.server.env, {**cluster.server.env, **store.env}
+        cluster.server.start()
+        cluster.keelfs("backup", "setup", cluster.address, "--store", store.url)
+        cluster.keelfs("backup", "run", cluster.url)
         assert health()["health"] == "ok"
-        assert health()["backups"][0]["last_s"]
+        assert health()["backups"][0]["earlier_age_s"] is not None
+        cluster.server.stop()
+        cluster.server.env = bare
+        cluster.server.start()
+        wait_for(lambda: health()["health"] == "degraded", "the missing credentials to be noticed")
+        assert "credentials" in health()["problems"][0]["advice"]
 
 
 def test_two_spellings_of_one_bucket_are_one_place(moto: int, monkeypatch: pytest.MonkeyPatch) -> None:

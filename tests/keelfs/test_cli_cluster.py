@@ -124,22 +124,19 @@ def test_a_lost_disk_is_replaced(well: LocalCluster) -> None:
     assert new["incarnation"] != lost["incarnation"]
 
 
-def test_an_image_is_saved_and_restored(well: LocalCluster) -> None:
+def test_the_backups_are_restored_as_a_node_with_another_name(well: LocalCluster) -> None:
     (well.mountpoint / "kept").write_text("small files live in the metadata")
-    file, data = well.home / "backup", well.home / "restored"
-    saved = well.json("cluster", "image", "save", file)
-    shown = well.json("cluster", "image", "show", file)
-    assert (shown["checksum"], shown["index"], shown["size"]) == (saved["checksum"], saved["index"], os.stat(file).st_size)
-    assert [member["name"] for member in shown["members"]] == ["n1", "n2", "n3"]
-    well.refused(1, "exists", "cluster", "image", "save", file)
-    well.ok("cluster", "image", "save", "--force", file)
-    assert "checksum" in well.ok("cluster", "image", "show", file)
+    well.ok("backup", "run")
+    shown, store, data = well.status(), well.home / "copied", well.home / "restored"
+    shutil.copytree(well.directory / "objects", store, ignore=shutil.ignore_patterns(".tmp-*"))  # the cluster keeps its own
 
     address = f"127.0.0.1:{free_ports(1, 3)[0]}"
     place = ("--data", data, "--name", "r1", "--listen", address, "--certs", well.directory / "certs")
+    restore = ("backup", "restore", f"file://{store}", *place)
     well.ok("cluster", "certs", "node", "r1", "--host", "127.0.0.1", "--dir", well.directory / "certs")
-    well.ok("cluster", "image", "restore", file, *place)
-    well.refused(1, "belongs to a cluster's node already", "cluster", "image", "restore", file, *place)
+    well.refused(1, "still runs", *restore)
+    well.ok(*restore, "--force")
+    well.refused(1, "belongs to a cluster's node already", *restore, "--force")
     well.ok("server", "-d", "--data", data)
     try:
         restored = well.json("status", address)
@@ -169,7 +166,7 @@ def test_what_is_refused(well: LocalCluster) -> None:
     well.refused(2, "there is no node 'n9'", "cluster", "promote", "n9")
     well.refused(1, "a server runs on", "cluster", "recover", "--data", well.data("n1"), "--yes-i-accept-data-loss")
     well.refused(11, "no server answers", "status", "--check", "127.0.0.1:9")
-    well.refused(2, "no such file", "cluster", "image", "show", well.home / "missing")
+    well.refused(10, "has no backups", "backup", "list", f"file://{well.directory}/certs")
     well.refused(2, "is not a directory of", "down", well.home)
     well.ok("cluster", "promote", "n2")  # it is a voter, which is what was asked for
     assert not (well.home / "new").exists()

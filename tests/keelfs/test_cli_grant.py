@@ -57,13 +57,9 @@ def test_grants_from_the_command_line(tmp_path):
         assert [one["role"] for one in answer("grant", "show", "olga", server, *olga)["grants"]] == ["mount", "operator"]
         assert answer("status", server, *olga)["server"]["refusals"] == {"olga": 1}
         keelfs("status", "--check", server, *olga)
-        refused(12, "add --on-server", "volume", "backup", "run", server, *olga)
-        refused(10, "typo", "volume", "backup", "run", cluster.url_of("typo"))
-        assert (
-            answer("volume", "backup", "run", server, "--on-server", *olga)
-            == answer("volume", "backup", "list", cluster.url)
-            != []
-        )
+        refused(12, "olga", "backup", "list", server, *olga)  # that needs the recovery key
+        refused(10, "typo", "backup", "run", cluster.url_of("typo"))
+        assert answer("backup", "run", server, *olga) == answer("backup", "list", cluster.url)[:-1] != []
         assert [one["path"] for one in answer("grant", "revoke", "olga", place)] == ["team"]
         assert [one["role"] for one in answer("grant", "revoke", "olga", server)] == ["operator"]
         assert [one["name"] for one in answer("grant", "list", server)] == ["admin"]

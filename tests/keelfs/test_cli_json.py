@@ -83,6 +83,7 @@ STATUS = {
     "slowest_recall_ms": int,
     "slowest_recall_client": str,
     "quarantines": list,
+    "backup": dict,
     "backups": list,
     "stores_lost": list,
     "schedules_overdue": list,
@@ -169,7 +170,11 @@ def test_volumes(document: Callable[..., Any], cluster: Cluster, home: Path) -> 
     assert listed == shown
     assert document("volume", "show", cluster.mountpoint) == shown
     assert document("volume", "set", cluster.mountpoint / "below", "--backups", "24") == shown
-    assert document("volume", "backup", "list", cluster.mountpoint) == document("volume", "backup", "list", cluster.url)
+    keelfs("backup", "run", cluster.url)
+    earlier, latest = document("backup", "list", cluster.mountpoint)
+    assert_shape(earlier, {"volume": str, "uuid": str, "name": str, "created_s": int, "files": int, "bytes": int})
+    assert (latest["name"], document("backup", "list", cluster.url)[0]) == ("latest", earlier)
+    keelfs("backup", "delete", cluster.url, earlier["name"], "--yes")
     assert_shape(shown, VOLUME)
     assert_shape(shown["settings"], SETTINGS)
     made = document("format", f"keel://{cluster.address}/second", "--store", f"file://{home}/second", "--block-size", "64KiB")
@@ -234,7 +239,7 @@ def test_garbage_and_compaction(document: Callable[..., Any], cluster: Cluster, 
         "failed",
     )
     done = document("compact", here)
-    assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list, "affects_backups": bool, "backup": type(None)})
+    assert_shape(done, dict.fromkeys(numbers, int) | {"failures": list})
     assert [done[name] for name in numbers] == [1, 1, 2, 2, 30_000, 0, 0, 0, 0]
     kinds = ("live", "queued", "writing", "young", "leaked", "unknown", "removed")
     found = document("gc", here)

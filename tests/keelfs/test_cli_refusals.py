@@ -241,7 +241,7 @@ def test_a_file_in_the_place_of_a_directory_is_named_so(refused: Refused, cluste
     file = cluster.mountpoint / "precious"
     refused(1, "is not a directory", "file", "clone", file, file / "copy")
     refused(2, "which is not a file", "status", env={**os.environ, "KEELFS_CONFIG": str(home)})
-    refused(2, "it is not a file", "cluster", "image", "show", home)
+    refused(2, "is not a directory", "backup", "restore", cluster.store, "--data", file, "--force")
 
 
 def fresh(home: Path) -> Path:

@@ -7,10 +7,12 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, VolumeBackup, judge, look
+from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, judge, look
 from keelfs.admin.node.problems import Kind
+from keelfs.admin.node.protection import GroupBackups
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.protos import admin_pb2
 from tests.keelfs.fake_admin import CLUSTER, FakeCluster, admin_of
 
 OTHER_DISK = "n2 at h:201 does not have this member's data"
@@ -116,15 +118,22 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("backup", "says"),
+    ("status", "error", "says"),
     [
-        (VolumeBackup("v", 3600, 90, 500, late=False, error=""), ""),
-        (VolumeBackup("v", 3600, 0, 0, late=False, error="no credentials"), "no backup yet: no credentials"),
-        (VolumeBackup("v", 3600, 90, 9000, late=True, error=""), "is 2 hours old: the leader makes no backups"),
+        ({"lag_ms": 3000}, "", ""),
+        ({"store": ""}, "", "no backup protects volume v"),
+        ({"error": "no credentials"}, "", "or more: no credentials"),
+        ({"lag_ms": 7200_000}, "", "lack the last 2 hours or more: s3://b is too slow"),
+        ({}, "it is full", "volume v gets no earlier backups: it is full"),
+        ({"rehearsal_error": "a gap"}, "", "rehearsal of a restore has failed: a gap"),
+        ({"since_s": 1}, "", "no restore was rehearsed for"),
+        ({"since_s": 1, "rehearsed_s": 10**6 - 86400}, "", ""),
     ],
 )
-def test_a_backup_that_should_be_there_and_is_not_degrades(backup: VolumeBackup, says: str) -> None:
-    level, problems, _ = judge(replace(seen(three()), backups=(backup,)))
+def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any], error: str, says: str) -> None:
+    told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6} | status)
+    backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
+    level, problems, _ = judge(replace(seen(three()), backups=backups))
     assert level is (Level.DEGRADED if says else Level.OK)
     assert says in "".join(one.text for one in problems)
 

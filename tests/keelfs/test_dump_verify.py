@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from pathlib import Path
 
 import pytest
@@ -52,3 +53,34 @@ def test_what_a_load_would_refuse_is_found(why: str, tmp_path: Path) -> None:
     assert dump_file.describe(file, verify=False)
     with pytest.raises(ClientError, match=why):
         dump_file.describe(file, verify=True)
+
+
+def dump(files: int) -> bytes:
+    writer = dump_frames.FrameWriter()
+    header = Header(id="d", volume="v")
+    out = [writer.start(), writer.frame(dump_frames.HEADER, header.SerializeToString())]
+    nodes = [Node(mode=0o40755), *[Node(name=b"%d" % one, mode=0o100644) for one in range(files)]]
+    out += [
+        writer.frame(dump_frames.BATCH, Batch(nodes=nodes[at : at + 100]).SerializeToString())
+        for at in range(0, files + 1, 100)
+    ]
+    end = End(batches=len(out) - 2, nodes=files + 1, names=files, files=files, directories=1)
+    return b"".join([*out, writer.frame(dump_frames.END, end.SerializeToString())])
+
+
+def test_every_flipped_bit_and_every_missing_frame_is_noticed() -> None:
+    data = dump(files=3)
+    assert len(list(dump_frames.frames(io.BytesIO(data).read))) == 3
+    for at in range(len(data)):
+        with pytest.raises(dump_frames.DumpDamaged):
+            list(dump_frames.frames(io.BytesIO(data[:at]).read))
+        flipped = data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :]
+        with pytest.raises(dump_frames.DumpDamaged):
+            list(dump_frames.frames(io.BytesIO(flipped).read))
+    whole = dump(files=300)
+    second = whole.index(b"\2", 12)
+    head = int.from_bytes(whole[second + 1 : second + 5], "big")
+    with pytest.raises(dump_frames.DumpDamaged):
+        list(dump_frames.frames(io.BytesIO(whole[:second] + whole[second + 9 + head :]).read))
+    with pytest.raises(dump_frames.DumpDamaged, match="goes on"):
+        list(dump_frames.frames(io.BytesIO(data + b"x").read))

@@ -28,6 +28,7 @@ HOUSEKEEPING = {
     "set_lock",
     "cancel_lock",
     "note_mirror",
+    "note_rehearsal",
     "leave_volume",
     "receive_volume",
     "raise_numbers",

@@ -186,7 +186,7 @@ def test_other_files_are_copied_when_they_are_moved_there_and_not_before() -> No
 def test_after_the_source_has_moved_its_data_everything_is_looked_at() -> None:
     site = Site()
     volume = 1
-    site.record(e.SetVolume(volume, '{"backup_error":"no \\"store\\" there"}'))
+    site.record(e.SetVolume(volume, '{"store_lost":"no \\"store\\" there"}'))
     site.copy()
     assert site.looks == 0
     site.record(e.SetVolume(volume, '{"store":"file:///new","far_store":"file:///old"}'))

@@ -269,12 +269,6 @@ async def test_a_session_of_another_volume_recalls_nothing(held: Scene) -> None:
     assert not held.mine.recalled
 
 
-async def test_the_note_of_a_backup_recalls_nothing(held: Scene) -> None:
-    async with held.harness.admin_stub() as stub:
-        await stub.SetVolume(admin_pb2.SetVolumeRequest(name="vol", settings_json='{"backup_last_s": 1}'))
-    assert len(held.table) == 1
-
-
 async def test_a_planned_failover_waits_for_the_changes_of_leaseholders(held: Scene) -> None:
     held.mine.frozen = True
     owner = changelog_pb2.StandingReply(epoch=1, cluster="the mirror", source="mirror:7421")

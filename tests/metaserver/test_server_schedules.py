@@ -188,9 +188,13 @@ async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_p
         started.append(task)
         await asyncio.Event().wait()
 
-    async def back_up(harness: Harness, name: str) -> set[str]:
+    async def back_up(harness: Harness) -> int:
+        """Returns the number of the backups' snapshots."""
         async with harness.admin_stub() as stub:
-            return set((await stub.BackupSnapshots(admin_pb2.BackupSnapshotsRequest(volume="vol", create=[name]))).ages_s)
+            made = await stub.RunBackup(admin_pb2.RunBackupRequest(volume="vol"))
+        assert made.name
+        volume = peer.attached.volume_id
+        return len(list(catalog.numbers(harness.server.store, volume, peer.root, catalog.Scope.BACKUP)))
 
     monkeypatch.setattr(schedules.Schedules, "run", run)
     async with sites(tmp_path, "away") as (source, copy):
@@ -200,9 +204,12 @@ async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_p
         await peer.send(pb.ClientFrame(detach=True))
         await peer.ending()
         (first,) = await old.later(0)
-        assert await back_up(source, "before") == {"before"}
+        (tmp_path / "backups").mkdir()
+        async with source.admin_stub() as stub:
+            await stub.SetBackups(admin_pb2.SetBackupsRequest(store=f"file://{tmp_path}/backups", secret=bytes(32)))
+        assert await back_up(source) == 1
         with pytest.raises(grpc.aio.AioRpcError, match="mirror"):
-            await back_up(copy, "refused")
+            await back_up(copy)
         await equal(source, copy)
         assert len(started) == 1
         await promote(copy)
@@ -212,5 +219,5 @@ async def test_a_mirror_leaves_schedules_and_backups_to_its_source_until_it_is_p
         assert await new.later(0) == [first]
         assert [one.number > first.number for one in await new.later()] == [False, True]
         assert first not in await new.later()
-        assert await back_up(copy, "after") == {"before", "after"}
+        assert await back_up(copy) == 2
         assert invariants.check(new.store) == []

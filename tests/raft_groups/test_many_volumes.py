@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from keelfs.admin.backup import backup_rounds
 from keelfs.base import terminal
 from keelfs.core import entry as ops
 from keelfs.dashboard.pages import VOLUMES_SHOWN
@@ -53,14 +51,3 @@ def test_a_long_table_has_the_columns_of_a_short_one(capsys: pytest.CaptureFixtu
         terminal.print_table("", ("name", "n", "note"), [("名前\x1b[2J", 12345, "[bold]"), ("b", 1, "")] * count)
         tables.append([line.rstrip() for line in capsys.readouterr().out.splitlines()])
     assert (tables[1][:3], len(tables[1])) == (tables[0], 2001)
-
-
-async def test_a_long_round_of_backups_dates_each_by_its_own_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_rounds, "time", Mock(monotonic=itertools.count(0, 3600).__next__))
-    monkeypatch.setattr(backup_rounds, "_back_up", lambda _, one, *__: backup_rounds.Done(one.name, Mock(), 0, ""))
-    async with groups(tmp_path, 1) as cluster:
-        for name in ("one", "two"):
-            await cluster.create(name)
-        await cluster.admin(lambda client: list(backup_rounds.run(client, 1000, due_only=True)))
-        status = await cluster.admin(lambda client: client.status())
-    assert [one.last_s for one in status.backups] == [4600, 8200]

@@ -75,8 +75,9 @@ async def told(cluster: Groups, *words: object, code: int = 0, name: str = "admi
     return json.loads(done.stdout)
 
 
-async def test_commands_cover_all_groups(cluster: Groups) -> None:
+async def test_commands_cover_all_groups(cluster: Groups, tmp_path: Path) -> None:
     server = cluster.listen()
+    await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
     status = await told(cluster, "status", cluster.listen(2))
     assert [(one["group"], one["health"], one["server"]["sessions"][0]["volume"]) for one in status["groups"]] == [
         (1, "ok", "one"),

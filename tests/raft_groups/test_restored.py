@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
-import time
 from pathlib import Path
 
 import pytest
 
-from keelfs.admin.backup import backup_rounds
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.core import invariants, keys, reads
 from keelfs.core.cluster import catalog
 from keelfs.core.errors import FsError
+from keelfs.metaserver.backup.archive import Archive
+from keelfs.objects.local_dir import LocalDir
 from tests.raft_groups.in_process import Groups, groups
 from tests.raft_groups.test_catalog import mkdir
 from tests.waiting import DEADLINE_S, until
@@ -56,12 +57,12 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
         for at in cluster.sites:
             assert (await cluster.admin(lambda client: client.volume("a"), at=at)).id == new.id
         assert [one.id for one in await cluster.admin(lambda client: client.volumes())] == [new.id]
-        assert (
-            await cluster.admin(
-                lambda client: list(backup_rounds.run(client, time.time() + 7 * 86400, due_only=True)), at=old_home
-            )
-            == []
-        )
+        await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
+        settings = await cluster.admin(lambda client: client.backup_settings())
+        made = await cluster.admin(lambda client: client.run_backup("a"))
+        await cluster.admin(lambda client: client.of_group(old_home).run_backup(""))
+        latest, earlier = Archive(LocalDir(tmp_path), settings.archive, settings.secret).volumes()
+        assert {one.uuid for one in (*latest, *earlier)} == {made.uuid} == {json.loads(new.settings_json)["uuid"]}
         with pytest.raises(ClientError, match="another volume of that name"):
             await move(cluster, old_home, replace_copy=True)
 

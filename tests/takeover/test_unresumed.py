@@ -122,7 +122,6 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
 @pytest.mark.soak
 def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_owner(two_groups: Cluster) -> None:
     name, other = attach(two_groups), attach(two_groups)
-    two_groups.keelfs("volume", "set", two_groups.url_of(name), "--backup-interval", 0)  # a backup would claim the store
     ours, theirs = (
         next(Path(urlsplit(f"{two_groups.store}{one}").path).rglob(Path(record_key("v")).name)) for one in (name, other)
     )

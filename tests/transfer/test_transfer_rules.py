@@ -59,8 +59,8 @@ def test_the_volume_owns_its_prefixes_in_each_of_its_stores() -> None:
     settings = VolumeSettings(
         "s3://b/new", origins={1: Origin("old", False)}, previous_store="s3://c", mirror_store="file:///b"
     )
-    assert own_prefixes("v", settings, "b") == ("new/v/", "new/_backups/v/", "new/old/", "new/_backups/old/")
-    assert own_prefixes("v", settings, "c")[0] == "v/"
+    assert own_prefixes("v", settings, "b") == ("new/_backups/", "new/v/", "new/old/")
+    assert own_prefixes("v", settings, "c") == ("_backups/", "v/", "old/")
     assert own_prefixes("v", settings, "d") == ()
 
 
