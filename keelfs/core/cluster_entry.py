@@ -114,6 +114,14 @@ class MirrorStore:
 
 
 @value
+class MirrorSource:
+    """The mirror's source, which has this id, is at these admin addresses now."""
+
+    cluster: str
+    source: str  # separated by commas
+
+
+@value
 class NoteMirror:
     """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
 
@@ -122,6 +130,12 @@ class NoteMirror:
     index: int
     now_ns: int
     node: str = ""  # the identity that has reported this
+    # The fields of claims.Holdings:
+    site: str = ""
+    announced: bool = False
+    in_part: bool = False
+    own_store: bool = False
+    covers: tuple[str, ...] = ()
 
 
 @value

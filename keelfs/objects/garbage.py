@@ -55,6 +55,13 @@ class SliceSet:
                 page = pages[number >> _PAGE_BITS] = bytearray(1 << _PAGE_BITS - 3)
             page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] |= 1 << (number & 7)
 
+    def __or__(self, other: SliceSet) -> SliceSet:
+        both = SliceSet()
+        for number in self._pages.keys() | other._pages.keys():
+            bits = int.from_bytes(self._pages.get(number, b"")) | int.from_bytes(other._pages.get(number, b""))
+            both._pages[number] = bytearray(bits.to_bytes(1 << _PAGE_BITS - 3))
+        return both
+
     def firsts(self) -> list[int]:
         """Where each group of neighbours begins."""
         return [page << _PAGE_BITS for page in self._pages]
@@ -62,6 +69,12 @@ class SliceSet:
     def __contains__(self, number: int) -> bool:
         page = self._pages.get(number >> _PAGE_BITS)
         return page is not None and bool(page[number >> 3 & (1 << _PAGE_BITS - 3) - 1] >> (number & 7) & 1)
+
+
+def is_kept(slice_id: int, kept_below: int) -> bool:
+    """Whether a listed backup may need a slice, if it may need the volume's own slices below this number. A slice that came
+    with a dump is older than any backup of its volume."""
+    return slice_id < kept_below or bool(kept_below and slice_id >> ORIGIN_SHIFT)
 
 
 class Needed(NamedTuple):
@@ -72,11 +85,21 @@ class Needed(NamedTuple):
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
-    kept_below: int = 0  # listed backups may need the slices below this number; if any, also all adopted ones
+    kept_below: int = 0  # see `is_kept`
+
+    def joined(self, other: Needed) -> Needed:
+        """What either of two Raft groups needs."""
+        leased: list[tuple[int, int]] = []
+        for first, last in sorted([*self.leased, *other.leased]):
+            if leased and first <= leased[-1][1]:
+                first, last = leased[-1][0], max(last, leased.pop()[1])
+            leased.append((first, last))
+        next_slice, kept_below = max(self.next_slice, other.next_slice), max(self.kept_below, other.kept_below)
+        return Needed(self.used | other.used, self.doomed | other.doomed, leased, next_slice, kept_below=kept_below)
 
     def kind(self, slice_id: int) -> Kind:
         slice_id |= self.origin << ORIGIN_SHIFT
-        if slice_id in self.used or slice_id < self.kept_below or (self.origin and self.kept_below):
+        if slice_id in self.used or is_kept(slice_id, self.kept_below):
             return Kind.LIVE
         if slice_id in self.doomed:
             return Kind.QUEUED

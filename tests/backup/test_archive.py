@@ -52,7 +52,8 @@ def test_what_is_written_is_read_again_and_the_store_shows_none_of_it(
     monkeypatch.setattr(module, "OBJECT_BYTES", len(MARKER))
     base = add_base(archive, 3)
     segment, entry, about = add_segment(archive, base, 3, 5), add_backup(archive, 1), archive.describe_base(base)
-    archive.end("private reason")
+    archive.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline())
+    assert archive.end("cluster", "private reason")
     assert (archive.bases(), about.parts, list(archive.chunks(base, about))) == ([base], 2, [MARKER, b"chunk"])
     assert [one.batches[0].records for one in archive.read_segments([segment])] == [MARKER]
     assert (archive.volumes(), archive.ending()) == (([], [entry]), "private reason")
@@ -66,10 +67,13 @@ def test_another_key_neither_reads_nor_forges(archive: Archive) -> None:
     assert (archive.exists(), stranger.exists()) == (True, False)
     with pytest.raises(ArchiveDamaged, match="not written with this recovery key"):
         stranger.describe_base(own)
+    forged = add_base(stranger, 4)
     with pytest.raises(ArchiveDamaged):
-        archive.describe_base(add_base(stranger, 4))
-    stranger.end("restore mine")
-    assert not archive.ending()
+        archive.describe_base(forged)
+    add_segment(stranger, own, 3, 9)
+    timelines = [one.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline()) for one in (archive, stranger)]
+    assert stranger.end("cluster", "restore mine")
+    assert (archive.ending(), archive.bases(), archive.segments(1), archive.timelines(1)) == ("", [own], [], timelines[:1])
     entry = add_backup(archive, 1)
     add_backup(stranger, 2)
     assert [one.entry for one in source.backups(archive)] == [entry]
@@ -146,7 +150,7 @@ def test_pruning_leaves_what_the_kept_bases_need_and_all_that_is_newer(archive: 
     old, abandoned, kept, between, current = (add_base(archive, at, SECOND) for at in (0, 5, 10, 20, 30))
     newer, unfinished = add_base(archive, 0, "000003-cccccccc"), add_base(archive, 40, SECOND)
     for base in (abandoned, unfinished):
-        (tmp_path / f"_backups/{ID}/bases/{base.path}").unlink()
+        next(tmp_path.glob(f"_backups/{ID}/bases/{base.path}.*")).unlink()
     gone = [add_segment(archive, former, 0, 50), add_segment(archive, old, 0, 10)]
     staying = [add_segment(archive, old, *span) for span in ((8, 12), (12, 35))] + [add_segment(archive, newer, 0, 1)]
     foreign = add_segment(archive, other_group, 0, 1)

@@ -217,7 +217,7 @@ async def test_new_bases_replace_the_old_ones_and_every_listed_backup_stays_rest
         await bucket.has_all(site)
 
 
-@pytest.mark.parametrize("damaged", ["bases/{}", "parts/{}/0"])
+@pytest.mark.parametrize("damaged", ["bases/{}.*", "parts/{}/0"])
 async def test_a_restore_falls_back_from_a_damaged_base_and_a_rehearsal_reports_it(
     bucket: Bucket, tmp_path: Path, capsys: pytest.CaptureFixture[str], damaged: str
 ) -> None:

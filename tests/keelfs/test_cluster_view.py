@@ -122,8 +122,9 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     [
         ({"lag_ms": 3000}, "", ""),
         ({"store": ""}, "", "no backup protects volume v"),
-        ({"error": "no credentials"}, "", "or more: no credentials"),
-        ({"lag_ms": 7200_000}, "", "lack the last 2 hours or more: s3://b is too slow"),
+        ({"error": "no credentials"}, "", "do not work: no credentials"),
+        ({"lag_ms": 7200_000}, "", "lack the last 2 hours: s3://b is too slow"),
+        ({"error": "denied", "has_state": False}, "", "lack a current state: denied"),
         ({}, "it is full", "volume v gets no earlier backups: it is full"),
         ({"rehearsal_error": "a gap"}, "", "rehearsal of a restore has failed: a gap"),
         ({"since_s": 1}, "", "no restore was rehearsed for"),
@@ -131,7 +132,7 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     ],
 )
 def test_a_backup_that_should_be_there_and_is_not_degrades(status: dict[str, Any], error: str, says: str) -> None:
-    told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6} | status)
+    told = admin_pb2.BackupStatus(**{"store": "s3://b", "since_s": 10**6, "has_state": True} | status)
     backups = GroupBackups(told, (admin_pb2.VolumeBackup(volume="v", error=error),), 10**6)
     level, problems, _ = judge(replace(seen(three()), backups=backups))
     assert level is (Level.DEGRADED if says else Level.OK)

@@ -7,11 +7,12 @@ from typing import Final
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.cluster import offset_text
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
-from keelfs.admin.doctor.verdict import Verdicts, ok, problem, warning
+from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.base.console import duration_text
 
 IF_FAILED: Final = (
-    "check that the store is running, that this machine reaches it, and the credentials (with presigned URLs: the servers')"
+    "check that the store is running, that this machine reaches it, and the credentials (with presigned URLs: the servers'); "
+    "if it has another address now: keelfs volume set URL --store NEW"
 )
 _LATENCY_MAX_S: Final = 0.2
 _OFFSET_MAX_S: Final = 60.0
@@ -36,6 +37,14 @@ def latency(fact: facts.Store) -> Verdicts:
         yield warning(text, "check the store's load; use a store in this region, or a larger --cache-size")
     else:
         yield ok(text)
+
+
+def policies(fact: facts.StorePolicies) -> Verdicts:
+    for one in fact.findings:
+        text, _, advice = one.text.rpartition(". ")
+        yield skipped(one.text) if one.is_unknown else problem(text, advice) if one.is_fatal else warning(text, advice)
+    if not fact.findings:
+        yield ok("no lifecycle rule deletes or archives its objects, and it is not public")
 
 
 def clock(fact: facts.StoreClock) -> Verdicts:
