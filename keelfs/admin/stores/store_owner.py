@@ -94,8 +94,10 @@ def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, eff
     foreign = {prefix: found for prefix, found in records.items() if found is not None and not found.has_id(owner_id)}
     for prefix, former in foreign.items():
         _require_gone(former, prefix, store, effort)
-    if used := [former.next_slice for former in foreign.values() if former.volume == owner.volume or former.name == owner.name]:
-        # A fork of this state has written here. The counter moves first, so that nothing is written below the new record.
+    own = VolumeSettings.parse(volume.settings_json).objects(volume.name).prefix
+    if used := [former.next_slice for prefix, former in foreign.items() if former.volume == owner.volume or prefix == own]:
+        # A fork of this state has written here, or a former volume of this name.
+        # The counter moves first, so that nothing is written below the new record.
         raised = client.set_volume(volume.name, json.dumps({"slices_from": max(used) + distances.of_fork()}))
         owner = replace(owner, next_slice=raised.next_slice)
     for prefix, found in records.items():
