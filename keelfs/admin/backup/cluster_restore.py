@@ -36,6 +36,7 @@ from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import backups, catalog, forks
@@ -71,6 +72,11 @@ class Wanted:
     until_ns: int = 0
     force: bool = False
 
+    @property
+    def tls(self) -> ClientTlsFiles | None:
+        """The new node's certificate. The old cluster can be asked with it, on a machine that has no other."""
+        return self.node and ClientTlsFiles.given(self.node.tls_ca, self.node.tls_cert, self.node.tls_key)
+
 
 @dataclass(slots=True)
 class Restored:
@@ -101,7 +107,7 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     if wanted.until_ns and not wanted.group:  # groups that were added later
         groups = [one for one in groups if one == FIRST or _has_state(source, Target(one, until_ns=wanted.until_ns))]
     if not wanted.force:
-        _require_abandoned(source, groups)
+        _require_abandoned(source, groups, wanted.tls)
     directories = _prepare(wanted, groups)
     with contextlib.ExitStack() as stack:
         replays, stores = dict[int, Replay](), _Stores(stack)
@@ -132,14 +138,14 @@ def _has_state(source: Source, target: Target) -> bool:
         return False
 
 
-def _require_abandoned(source: Source, groups: Sequence[int]) -> None:
+def _require_abandoned(source: Source, groups: Sequence[int], tls: ClientTlsFiles | None) -> None:
     if ending := source.archive.ending():
         raise ClientError(f"these backups are not the cluster's newest: {ending}. Restore those, or add --force")
     for group in groups:
         for base in source.archive.bases(group)[-1:]:
             with contextlib.suppress(ArchiveDamaged):  # the replay reports it
                 about = source.archive.describe_base(base)
-                if address := store_owner.answering(about.admins, about.cluster_id):
+                if address := store_owner.answering(about.admins, about.cluster_id, tls):
                     raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
 
 
@@ -154,8 +160,8 @@ def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_
         if owner is not None and owner.cluster not in own and owner.volume == _settings(one.volume).uuid
     }
     for owner, prefix, url in owners.values():
-        if store_owner.may_live(owner, stores.get(url)):
-            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run. {_INSTEAD}")
+        if why := store_owner.why_alive(owner, stores.get(url), wanted.tls):
+            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({why}). {_INSTEAD}")
 
 
 def _groups_of(replays: Sequence[Replay]) -> list[int]:

@@ -18,13 +18,15 @@ import json
 import socket
 import time
 from collections.abc import Collection, Iterable
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.client.session.tls import ClientTlsFiles
+from keelfs.config.settings import settings as site_settings
 from keelfs.core.cluster.forks import APART
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.settings import store_lost
@@ -58,6 +60,7 @@ class Effort(enum.Enum):
 class _Finding(NamedTuple):
     fate: Fate
     why: str
+    doubt: str = ""  # why it could not be asked
 
 
 _FORCE: Final = "If it no longer exists, adopt its objects with --force (for an existing volume: 'keelfs volume claim --force')"
@@ -187,18 +190,26 @@ def has_data_in(store: ObjectStore, volume: admin_pb2.Volume, *, unknown: bool) 
     return False
 
 
-def may_live(owner: Owner, store: ObjectStore) -> bool:
-    """Whether the recorded owner still has the volume, or cannot be asked from here. One that is silent does not count."""
-    return _ask(owner, store).fate is Fate.LIVES
+def why_alive(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> str:
+    """Why the recorded owner may still have the volume; "" if it is gone or silent. `tls`, here and below: the certificate
+    with which to ask if the user has configured none."""
+    found = _ask(owner, store, tls)
+    return (found.doubt or "it answers") if found.fate is Fate.LIVES else ""
 
 
-def answering(addresses: str, cluster: str) -> str:
+def answering(addresses: str, cluster: str, tls: ClientTlsFiles | None = None) -> str:
     """The first of these comma-separated admin addresses at which the Raft cluster with this ID answers, or ""."""
     for address in filter(None, addresses.split(",")):
-        with suppress(ClientError), admin(address, timeout_s=_ASK_S) as client:
+        with suppress(ClientError), _asked(address, tls) as client:
             if client.members().cluster_id == cluster:
                 return address
     return ""
+
+
+def _asked(address: str, tls: ClientTlsFiles | None) -> AbstractContextManager[AdminClient]:
+    if tls is None or site_settings().tls_files((address,)) is not None:
+        return admin(address, timeout_s=_ASK_S)
+    return closing(AdminClient(address, _ASK_S, tls=tls))
 
 
 def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort) -> None:
@@ -209,11 +220,12 @@ def _require_gone(owner: Owner, prefix: str, store: ObjectStore, effort: Effort)
         raise ClientError(f"{NotOwner(prefix, owner)}. {found.why}")
 
 
-def _ask(owner: Owner, store: ObjectStore) -> _Finding:
+def _ask(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) -> _Finding:
     addresses = [address for address in owner.admins.split(",") if address]
     if owner.host != socket.gethostname() and all(address.startswith(_LOOPBACK) for address in addresses):
-        return _Finding(Fate.LIVES, f"That cluster can be reached only on the machine {owner.host}. {_FORCE}")
-    return min([_ask_node(owner, address, store) for address in addresses], key=_weight, default=_SILENT)
+        doubt = f"can be reached only on the machine {owner.host}"
+        return _Finding(Fate.LIVES, f"That cluster {doubt}. {_FORCE}", f"it {doubt}")
+    return min([_ask_node(owner, address, store, tls) for address in addresses], key=_weight, default=_SILENT)
 
 
 def _weight(found: _Finding) -> int:
@@ -221,10 +233,10 @@ def _weight(found: _Finding) -> int:
     return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(found.fate)
 
 
-def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
+def _ask_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFiles | None) -> _Finding:
     is_there = False
     try:
-        with admin(address, timeout_s=_ASK_S) as client:
+        with _asked(address, tls) as client:
             cluster = client.members().cluster_id
             is_there = True  # also under another id, if it has Raft groups: a volume keeps its owner's id when it moves
             if cluster != owner.cluster and not client.groups():
@@ -237,7 +249,7 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore) -> _Finding:
             return _GONE
     except ClientError as error:
         if is_there or error.exit_code != ExitCode.UNAVAILABLE:
-            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}")
+            return _Finding(Fate.LIVES, f"It may still exist: {error}. {_FORCE}", f"it cannot be asked: {error}")
         return _SILENT
 
 
