@@ -32,6 +32,7 @@ from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
 from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
+from keelfs.admin.stores import backup_setup
 from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
@@ -42,6 +43,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.moves import Phase
 from keelfs.metaserver.groups.addresses import shifted
+from keelfs.objects.cipher import new_key
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.certificates import make_client
 
@@ -127,6 +129,8 @@ class Cluster:
         self.clocks = {name: Clock(home / f"{name}.clock") for name in self._places} if equipment.clocks else {}
         self.clock_rate_max = float("inf")
         self.store = ObjectServer(home, lab.prefix(STORE), lab.address[STORE]) if equipment.store else None
+        self.store_url = self.store.url if self.store else f"file://{self.plan.directory / 'objects'}"
+        self.recovery_key = home / "recovery.key"
         self.programs = {name: self._server(name) for name in self._places}
         self.nodes = {name: self.programs[name] for name in hosts.nodes}
         self.mirror = Mirror(home, lab, self.plan, self._place(hosts.mirror), self._module) if hosts.mirror else None
@@ -164,17 +168,7 @@ class Cluster:
             module = ("-m", "jepsen.node", str(self.home), *module[1:])
         if name in self.clocks:
             module = ("-m", "jepsen.clock", str(self.home / f"{name}.clock"), *module[1:])
-        words = [
-            "server",
-            "--data",
-            self.data(name),
-            "--session-ttl",
-            f"{self._session_ttl_s}s",
-            "--backup-check",
-            "60s",
-            "--delete-delay",
-            "0s",
-        ]
+        words = ["server", "--data", self.data(name), "--session-ttl", f"{self._session_ttl_s}s", "--delete-delay", "0s"]
         if len(self.raft_groups) > 1:
             return Node(words, log, prefix=prefix, module=module, namespace=self.lab.file(name))
         return Program(words, log, prefix=prefix, module=module)
@@ -203,7 +197,7 @@ class Cluster:
         )
 
     def start(self) -> None:
-        """Found the cluster with its volume, as `keelfs up` does, and mount it. Raises HarnessError, ClientError."""
+        """Found the cluster with its volume and backups, and mount it. Raises HarnessError, ClientError."""
         make_certificates(self.plan.certs, self._places.values())
         for disk in self.disks.values():
             disk.make()
@@ -212,6 +206,8 @@ class Cluster:
         settings = self._start_store() | {"trash_days": self._trash_days} | ({"block_bytes": BLOCK_BYTES} if self.group else {})
         for one in self._placed:
             create_volume(self.admin, one.name, settings, group=one.group if len(self.raft_groups) > 1 else 0)
+        backup_setup.save_key(key := new_key(), self.recovery_key)
+        self.admin.set_backups(self.store_url, key)
         for outer, inner in itertools.pairwise(self._placed):
             self.admin.set_junction(outer.name, os.fsencode(os.path.relpath(inner.path, outer.path or ".")), inner.name)
         if self._subdir:
@@ -240,9 +236,9 @@ class Cluster:
     def _start_store(self) -> dict[str, object]:
         """The volume's settings. On a server nothing is kept in the metadata, so that whatever is written meets its faults."""
         if self.store is None:
-            return {"store": f"file://{self.plan.directory / 'objects'}"}
+            return {"store": self.store_url}
         self.store.start()
-        return {"store": self.store.url, "inline_bytes": 0}
+        return {"store": self.store_url, "inline_bytes": 0}
 
     def connect(self, address: str) -> contextlib.AbstractContextManager[AdminClient]:
         """One connection for all calls: each is a TLS handshake on a machine that has other work."""
@@ -308,6 +304,8 @@ class Cluster:
             held_down(self.home, group).unlink(missing_ok=True)
         for program in (*self.nodes.values(), *self.mounts.values()):
             program.tell(signal.SIGCONT)
+        if membership.is_lost(self):
+            membership.rebuild(self)
         self.start_nodes([name for name, program in self.nodes.items() if not program.runs])
         for group in self.raft_groups[1:]:
             wait_for(functools.partial(self._all_answer, group), f"the servers of Raft group {group}")

@@ -42,8 +42,9 @@ def judge(history: History) -> Judgement:
     violations = [Violation("all is well in the end", problem) for problem in history.about["problems"]]
     violations += _errors(history) + _delays(history) + _stalls(history)
     why, nemesis = "", NEMESES[history.about["nemesis"]]
+    losses = history.faults if nemesis.needs.restores else ()
     try:
-        violations += WORKLOADS[history.about["workload"]].check(history.operations)
+        violations += WORKLOADS[history.about["workload"]].check((*history.operations, *losses))
     except Undecided as error:
         why = str(error)
     if not any(operation.kind == OK for operation in history.operations):

@@ -65,6 +65,7 @@ _SHORT: Final = (
     ("snapshots", "mixed-store"),
     ("junctions", "lose-group"),
     ("coherence", "move"),
+    ("restores", "lose-cluster"),
 )
 _EVERYTHING: Final = tuple((workload, nemesis) for nemesis in NEMESES for workload in WORKLOADS if suits(workload, nemesis))
 _MIXED: Final = tuple((workload, "mixed-store" if suits(workload, "mixed-store") else "mixed") for workload in WORKLOADS)

@@ -6,8 +6,12 @@
 from __future__ import annotations
 
 import shutil
+import sys
 from typing import TYPE_CHECKING, Final
 
+from jepsen.founding import start_and_join
+from jepsen.network import run
+from jepsen.programs import KEELFS
 from keelfs.admin.node import groups, joining
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -45,7 +49,7 @@ def remove(cluster: Cluster, name: str) -> None:
             cluster.admin.remove_member(name)
     groups.remove_node(further, name, force=False)
     cluster.nodes.pop(name).kill()
-    _wipe(cluster, name)
+    wipe(cluster, name)
 
 
 def replace(cluster: Cluster, name: str) -> None:
@@ -65,7 +69,22 @@ def restore(cluster: Cluster) -> None:
         remove(cluster, name)
 
 
-def _wipe(cluster: Cluster, name: str) -> None:
+def is_lost(cluster: Cluster) -> bool:
+    """Whether the disks of all nodes are empty."""
+    return not any(any(cluster.data(name).iterdir()) for name in cluster.nodes)
+
+
+def rebuild(cluster: Cluster) -> None:
+    """Restore the first node from the store, and add the others. Raises LabError, ClientError, ProgramError."""
+    plan, first = cluster.plan, cluster.plan.nodes[0]
+    options = ["--recovery-key", cluster.recovery_key, "--data", plan.data(first), "--certs", plan.certs]
+    options += ["--name", first.name, "--listen", first.listen]
+    run(*cluster.lab.prefix(first.name), sys.executable, *KEELFS, "backup", "restore", cluster.store_url, *options)
+    start_and_join(plan, cluster.nodes, cluster.connect)
+    groups.await_nodes(cluster.admin, _PATIENCE_S, lambda text: None)
+
+
+def wipe(cluster: Cluster, name: str) -> None:
     for path in cluster.data(name).iterdir():
         if path.is_dir():
             shutil.rmtree(path)

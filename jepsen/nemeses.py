@@ -12,7 +12,7 @@ from importlib.util import find_spec
 from typing import Final
 
 from jepsen import disk
-from jepsen.faults import absences, clocks, disks, groups, members, mirrors, networks, nodes, raft_groups, stores
+from jepsen.faults import absences, clocks, disasters, disks, groups, members, mirrors, networks, nodes, raft_groups, stores
 from jepsen.faults.fault import Begin
 
 
@@ -26,6 +26,7 @@ class Equipment:
 
     `session_ttl_s`: longer than any fault lasts with what mends it, also on a busy machine, so that nothing is lost but by a
     defect. What a dead mount had locked is free only then. `expiry`: the faults are meant to outlast it.
+    `restores`: the cluster is restored from its backups, and so loses acknowledged changes.
     """
 
     disks: bool = False
@@ -39,6 +40,7 @@ class Equipment:
     moves: bool = False
     session_ttl_s: int = 60
     expiry: bool = False
+    restores: bool = False
 
     def why_not(self) -> str:
         """Why this machine cannot have it; "" when it can."""
@@ -57,6 +59,7 @@ class Nemesis:
 
     `spares_programs`: whatever it does, no program on a mount may see an error, but those that it `tells`.
     `delay_max_s`: no operation may take longer. `keeps_moving`: volumes move all the time, beside the faults.
+    `quiet_s`: the shortest and the longest time between two faults.
     """
 
     name: str
@@ -69,6 +72,7 @@ class Nemesis:
     needs: Equipment = _NOTHING
     delay_max_s: float = math.inf
     keeps_moving: bool = False
+    quiet_s: tuple[float, float] = (1.0, 3.0)
 
 
 _KILLS: Final = (nodes.kill_follower, nodes.kill_leader, nodes.kill_majority, nodes.kill_all)
@@ -226,6 +230,15 @@ _ALL: Final = (
         (raft_groups.kill_group, raft_groups.freeze_group),
         (12.0, 15.0),  # longer than a lease, and than judge.SPARED_GAP_S
         needs=Equipment(raft_groups=True),
+    ),
+    Nemesis(
+        "lose-cluster",
+        "all nodes and mounts die, and the nodes' disks are wiped: the cluster is restored from its store",
+        (disasters.lose_cluster,),
+        (0.1, 1.0),
+        spares_programs=False,
+        needs=Equipment(restores=True),
+        quiet_s=(13.0, 17.0),  # longer than what a restore may lose
     ),
     Nemesis(
         "mixed",

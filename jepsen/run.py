@@ -43,6 +43,7 @@ from jepsen.workloads import (
     WITH_ABSENCES,
     WITH_DATA,
     WITH_GROUP,
+    WITH_RESTORES,
     WITH_TRASH,
 )
 from keelfs import __version__
@@ -55,7 +56,6 @@ ALL_NODES: Final = "all"
 CROWD: Final = "crowd"  # all nodes, and the mounts act as if they were thousands (crowd.py)
 LEADER: Final = "leader"
 _FOLDER: Final = "jepsen"
-_QUIET_S: Final = (1.0, 3.0)  # between two faults
 _CALM_S: Final = 2.0  # before the first fault: what is normal
 _AFTER_S: Final = 2.0  # after the last one
 _STAGE_S: Final = 120.0
@@ -119,6 +119,8 @@ def _is_promised(workload: str, nemesis: str) -> bool:
     spares_programs, needs = NEMESES[nemesis].spares_programs, NEMESES[nemesis].needs
     if (needs.moves and workload in IN_FIRST_GROUP) or (workload in VOLUMES and not spares_programs):
         return False
+    if needs.restores:
+        return workload in WITH_RESTORES
     return spares_programs if workload in WITH_ABSENCES else not needs.expiry
 
 
@@ -236,7 +238,12 @@ def _work(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], No
         cluster.require_same_state()
         if len(cluster.raft_groups) > 1:
             cluster.require_clean_fsck()
-    except (ClusterError, ProgramError, ClientError) as error:  # what worked at the begin does not work any more
+    except (
+        ClusterError,
+        ProgramError,
+        network.LabError,
+        ClientError,
+    ) as error:  # it worked at the start
         tell(f"it cannot be mended: {error}")
         course.problems.append(str(error))
     course.problems += crashes(cluster.home)
@@ -266,7 +273,7 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
     nemesis, rng = NEMESES[plan.nemesis], random.Random(plan.seed)
     until = time.monotonic() + plan.seconds
     course.note_proxies(cluster)
-    time.sleep(min(_CALM_S, plan.seconds))
+    time.sleep(min(max(_CALM_S, nemesis.quiet_s[0]), plan.seconds))
     course.note_proxies(cluster)
     while nemesis.faults and time.monotonic() + nemesis.lasts_s[0] + _AFTER_S < until:
         chosen = rng.sample(nemesis.faults, min(rng.randint(1, nemesis.at_once), len(nemesis.faults)))
@@ -279,6 +286,8 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
             begun = [fault(cluster, leader, rng) for fault in chosen]
             if len(begun) == 1 and (lost := begun[0].lost) is not None:
                 course.events[course.events.index(invoked)] = replace(invoked, value=list(lost))
+            elif (began_s := begun[0].began_s) is not None:
+                course.events[course.events.index(invoked)] = replace(invoked, at=began_s - course.began)
             time.sleep(max(0.0, lasts))
             done = told(begun)
         except NoEffect as error:
@@ -288,7 +297,7 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
         tell(f"  {names}: {done}, {lasts:.1f} s")
         for raft_group in cluster.raft_groups:
             cluster.await_leader(raft_group)  # or the next fault comes before anybody has noticed the end of this one
-        time.sleep(rng.uniform(*_QUIET_S))
+        time.sleep(rng.uniform(*nemesis.quiet_s))
         course.note_proxies(cluster)
     time.sleep(max(0.0, until - time.monotonic()))
     course.note_proxies(cluster)

@@ -19,11 +19,13 @@ class NoEffect(HarnessError):
 
 class Fault(NamedTuple):
     """`what` was broken. `effect`, asked just before it is mended: what has come of it, "" when nothing has.
-    `lost`: if it promises that all other volumes keep working, those that it stops."""
+    `lost`: if it promises that all other volumes keep working, those that it stops.
+    `began_s`: if a checker needs the exact moment at which it took effect, that, by the monotonic clock."""
 
     what: str
     effect: Callable[[], str]
     lost: tuple[str, ...] | None = None
+    began_s: float | None = None
 
 
 def told(faults: Sequence[Fault]) -> str:

@@ -19,6 +19,7 @@ from jepsen.workloads.names import NamesWorkload
 from jepsen.workloads.numbers import NumbersWorkload
 from jepsen.workloads.register import RegisterWorkload
 from jepsen.workloads.renames import RenamesWorkload
+from jepsen.workloads.restores import RestoresWorkload
 from jepsen.workloads.snapshots import SnapshotsWorkload
 from jepsen.workloads.times import TimesWorkload
 from jepsen.workloads.unlinked import UnlinkedWorkload
@@ -45,12 +46,13 @@ _ALL: Final[tuple[Workload, ...]] = (
     TimesWorkload(),
     SnapshotsWorkload(),
     junctions.JunctionsWorkload(),
+    RestoresWorkload(),
 )
 WORKLOADS: Final = {workload.name: workload for workload in _ALL}
 #: Those that write more than names and attributes: what happens to the object store matters to them.
 WITH_DATA: Final = (
     *("appends", "versions", "unlinked", "coherence", "crash-order"),
-    *("closed-files", "models", "snapshots", "junctions"),
+    *("closed-files", "models", "snapshots", "junctions", "restores"),
 )
 #: Those with several volumes, and where each is. They keep directories open, so their mounts must live.
 VOLUMES: Final = {"junctions": junctions.PLACES}
@@ -60,6 +62,8 @@ PROCESSES: Final = {"junctions": junctions.PROCESSES}
 IN_FIRST_GROUP: Final = ("calls", "changes", "mirrors")
 #: Those whose promise holds beyond the end of a session, but only while the mount lives.
 WITH_ABSENCES: Final = ("closed-files",)
+#: Those whose checker knows what a restore of the cluster may lose. It also gets the faults that are such losses.
+WITH_RESTORES: Final = ("restores",)
 #: Those whose mounts are in a cache group.
 WITH_GROUP: Final = ("models",)
 #: Those whose volume has a trash. They mount all of it.

@@ -1,0 +1,83 @@
+"""Files that are written and cleared durably, and what is left of them after restores of the whole cluster.
+
+Clearing a file frees its objects. If a restore undoes that, the file must still have them.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from jepsen.checkers import restored
+from jepsen.workloads.workload import Hands
+
+_SIZES: Final = (100, 5000, 70_000)  # the first is in the metadata
+_DRAFT: Final = "."
+_CLEARS: Final = 0.4
+
+
+class RestoresWorkload:
+    name = "restores"
+    promise = "A restored cluster has a prefix of the history, with all that was acknowledged more than 10 s before the loss."
+
+    def prepare(self, root: Path) -> None:
+        """Nothing is needed."""
+
+    def program(self, root: Path, hands: Hands) -> Callable[[], None]:
+        written: list[str] = []
+
+        def step() -> None:
+            if written and hands.rng.random() < _CLEARS:
+                name = written.pop(hands.rng.randrange(len(written)))
+                hands.ask(restored.CLEAR, name, None, partial(_store, root / name, b"", os.O_TRUNC))
+            elif hands.ask(restored.WRITE, name := hands.name(), None, partial(_write, root, name)).ok:
+                written.append(name)
+
+        return step
+
+    def finish(self, root: Path, hands: Hands) -> None:
+        hands.ask(restored.LOOK, "", None, partial(_look, root), changes=False)
+
+    check = staticmethod(restored.check)
+
+
+def _contents(name: str) -> bytes:
+    rng = random.Random(name)
+    return rng.randbytes(rng.choice(_SIZES))
+
+
+def _store(path: Path, data: bytes, flags: int) -> None:
+    with open(os.open(path, os.O_WRONLY | flags, 0o644), "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _write(root: Path, name: str) -> None:
+    """The file appears whole. The descriptor keeps all calls on one mount, also if that dies and another takes its place."""
+    directory = os.open(root, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        draft = Path(f"/proc/self/fd/{directory}/{_DRAFT}{name}")
+        _store(draft, _contents(name), os.O_CREAT)
+        draft.rename(draft.with_name(name))
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def _look(root: Path) -> dict[str, str]:
+    names = os.listdir(root) if root.exists() else []  # a restore may have lost even that
+    return {name: _state(root / name) for name in names if not name.startswith(_DRAFT)}
+
+
+def _state(path: Path) -> str:
+    try:
+        data = path.read_bytes()
+    except OSError as error:
+        return errno.errorcode.get(error.errno or 0, str(error))
+    return restored.WHOLE if data == _contents(path.name) else f"{len(data)} wrong bytes" if data else restored.EMPTY
