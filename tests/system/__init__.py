@@ -7,6 +7,7 @@
 | `step.py` | what a verb works with: random choices, calls on a mount and in the model, commands |
 | `world.py` | the cluster, its mirror and its mounts |
 | `model.py`, `tree.py` | what they must show; how trees are read and compared |
+| `listed_backups.py` | checks after each step that every listed backup is complete |
 | `submounts.py` | the file systems that are mounted on directories of the volumes |
 | `run.py`, `defects.py` | runs a plan; the planted defects that a run must find |
 """

@@ -49,10 +49,18 @@ def misses_writes() -> None:
     defects.patch(MetadataCache, _changed=lambda cache, ino, data: data or original(cache, ino, data))
 
 
+def forgets_lost_backups() -> None:
+    """After the state has gone back in time, `gc` and the delete queue ignore the backups that only the store lists."""
+    from keelfs.metaserver.backup.volume_backups import VolumeBackups
+
+    defects.patch(VolumeBackups, kept_below=lambda backups, number: 0)
+
+
 OWN: Final = {
     "frees-what-snapshots-keep": (SERVER, frees_what_snapshots_keep),
     "moves-lose-times": (SERVER, moves_lose_times),
     "misses-writes": (MOUNT, misses_writes),
+    "forgets-lost-backups": (SERVER, forgets_lost_backups),
 }
 DEFECTS: Final = OWN | {name: (one.where, one.patch) for name, one in defects.DEFECTS.items()}
 

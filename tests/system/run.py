@@ -25,11 +25,13 @@ class Failure(AssertionError):
 
 
 class Run:
-    """`used` counts the steps of each verb, without the skipped ones. `lines` tell what each step did, by its number."""
+    """`used` counts the steps of each verb, without the skipped ones. `lines` tell what each step did, by its number.
+    `watches_backups`: check the listed backups after each step, and not only at the end."""
 
-    def __init__(self, home: Path, seed: int, defect: str = "") -> None:
+    def __init__(self, home: Path, seed: int, defect: str = "", *, watches_backups: bool = True) -> None:
         self._world = World(home, is_encrypted=is_encrypted(seed), defect=defect)
         self._seed = seed
+        self._watches_backups = watches_backups
         self._numbers = itertools.count(1)
         self.used: Counter[str] = Counter()
         self.lines: dict[int, list[str]] = {}
@@ -87,6 +89,8 @@ class Run:
                 let_pass(step.chance.uniform(0, 0.6 if verb.kind is Kind.FAULT else 0.1), "the lanes overlap at any point")
             try:
                 verb.act(step)
+                if self._watches_backups:
+                    self._world.listed.check()
             except Skip:
                 continue
             except Exception as error:

@@ -4,19 +4,38 @@ from __future__ import annotations
 
 import itertools
 import secrets
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.system import defects, plan
+from tests.system import plan
 from tests.system.run import Failure, Run, for_seconds
+from tests.system.step import Step
+from tests.system.verbs import backups, upkeep
 from tests.system.verbs.checks import AT_THE_END
+from tests.system.world import MOUNTS
 
 
 def test_each_verb_once(home: Path) -> None:
-    run, verbs = Run(home, seed=1), [verb for verb in plan.VERBS if verb.act not in AT_THE_END]
+    run, verbs = (
+        Run(home, seed=1, watches_backups=False),
+        [verb for verb in plan.VERBS if verb.act not in AT_THE_END + backups.SLOW],
+    )
     run.play(plan.each_once(verbs, 1, run.used))
     assert [verb.name for verb in verbs if not run.used[verb.name]] == [], "these found nothing to work on"
+
+
+def in_order(*acts: Callable[[Step], None]) -> list[plan.Round]:
+    verbs = {verb.act: verb for verb in plan.VERBS}
+    return [plan.Round(MOUNTS[0], [[verbs[act]]]) for act in acts]
+
+
+@pytest.mark.soak
+def test_each_slow_verb_once(home: Path) -> None:
+    run = Run(home, seed=1)
+    run.play(in_order(backups.back_up, *[act for slow in backups.SLOW for act in (slow, upkeep.collect_garbage)]))
+    assert [act.__name__ for act in backups.SLOW if not run.used[act.__name__]] == []
 
 
 @pytest.mark.soak
@@ -45,8 +64,15 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
         ("moves-lose-times", r"differs from the model:\n.*mtime_ns is None"),
         ("misses-writes", r"has b.* at \d+ of \d+, not "),
     ],
-    ids=list(defects.OWN),
+    ids=["frees-what-snapshots-keep", "moves-lose-times", "misses-writes"],
 )
 def test_a_planted_defect_is_found(home: Path, defect: str, finding: str) -> None:
     with pytest.raises(Failure, match=finding):
         Run(home, seed=129, defect=defect).play(itertools.islice(plan.at_random(seed=129), 3000))
+
+
+@pytest.mark.soak
+def test_a_gc_that_breaks_a_listed_backup_is_found(home: Path) -> None:
+    steps = in_order(backups.restore_earlier_state, *[upkeep.collect_garbage] * 8)
+    with pytest.raises(Failure, match=r"collect_garbage: the listed backup \S+ lacks \S+/chunks/"):
+        Run(home, seed=1, defect="forgets-lost-backups").play(steps)

@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import re
 import shutil
+import signal
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from keelfs.admin.node import cluster_view
+from jepsen.founding import start_and_join
+from keelfs.admin.node import cluster_view, groups, local_plan
 from keelfs.admin.node.cluster_view import ClusterView, Level
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.local_plan import LocalNode, LocalPlan
 from keelfs.base.errors import ClientError
+from keelfs.metaserver.groups.addresses import shifted
 from keelfs.tls.certificates import make_node
 from tests.cluster import SUITE_SETTINGS, VOLUME, Cluster, keelfs
 from tests.system import defects
+from tests.system.listed_backups import ListedBackups
 from tests.system.model import AREAS, VOLUMES, Model, OpenFile, Place, volume_of
 from tests.system.submounts import Submounts
 from tests.system.tree import JUNCTION
@@ -53,13 +59,22 @@ class World:
         self.model = Model(home / "model", home / "model-trash", dict(zip(VOLUMES, GROUPS, strict=True)))
         self.held = Held(self.cluster, HELD)
         self.submounts: dict[str, Submounts] = {}
+        self._stack = contextlib.ExitStack()
         if defect:
             defects.plant(defect, self.cluster, self.mirror)
+
+    @functools.cached_property
+    def listed(self) -> ListedBackups:
+        return self._stack.enter_context(
+            contextlib.closing(ListedBackups(self.home / "objects", self.home / "replays", self.model))
+        )
 
     def start(self) -> None:
         if self.key_file:
             keelfs("volume", "key", "create", self.key_file)
         self._start_volumes()
+        shutil.copytree(self.cluster.plan.certs, self.mirror.plan.certs)
+        make_node(self.mirror.plan.certs, self.mirror.plan.nodes[0].name, ["127.0.0.1"])
         self._start_mirror()
         for directory in (self.model.trash, self.model.top / JUNCTION, self.home / "bound"):
             directory.mkdir(parents=True)
@@ -81,8 +96,6 @@ class World:
     def _start_mirror(self) -> None:
         mirror, plan = self.mirror, self.mirror.plan
         [node] = plan.nodes
-        shutil.copytree(self.cluster.plan.certs, plan.certs)
-        make_node(plan.certs, node.name, ["127.0.0.1"])
         options = ("--data", plan.data(node), "--name", node.name, "--listen", node.listen, "--certs", plan.certs)
         self.cluster.keelfs("mirror", "create", "--source", self.cluster.address, *options)
         mirror.server.start()
@@ -91,7 +104,7 @@ class World:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None) -> None:
-        with self.mirror, self.cluster:
+        with self._stack, self.mirror, self.cluster:
             self.abort_mounts()
             for submounts in self.submounts.values():
                 submounts.close()
@@ -168,6 +181,58 @@ class World:
 
         return {view.group: view.leader for view in wait_for(healthy, "all servers to work", RECOVERY_S, every_s=0.2)}
 
+    def await_archive(self) -> None:
+        """Wait until the backups have all changes. It only looks, so the leaders upload at their own pace."""
+
+        def has_all() -> bool:
+            with contextlib.suppress(ClientError):
+                views = cluster_view.look_at_groups(self.cluster.plan.admin_addresses, self.cluster.connect).groups
+                leaders = [shifted(self.cluster.place(view.leader).admin, 1, view.group) for view in views if view.leader]
+                return len(leaders) == len(GROUPS) and not any(map(lag_ms, leaders))
+            return False
+
+        def lag_ms(address: str) -> int:
+            with self.cluster.connect(address) as leader:
+                return leader.status(brief=True).backup.lag_ms
+
+        wait_for(has_all, "the backups to have all changes", RECOVERY_S, every_s=0.2)
+
+    def lose_servers(self, but: str = "") -> None:
+        """Kill all servers, and delete their disks, except that of one node. The mounts and the mirror end too, because they
+        cannot follow a restored cluster. The mounts keep their disk caches."""
+        cluster = self.cluster
+        self.close_files(self.model.open_files)
+        while self.submounts:
+            self.submounts.popitem()[1].close()
+        if cluster.mounts:
+            self.held.end()
+            cluster.unmount(FAR)
+            cluster.kill_mount(PLAIN)  # its sessions are part of the backups
+        for servers in (cluster, self.mirror):
+            servers.kill(*servers.nodes)
+            for data in (servers.data(name) for name in servers.nodes if name != but):
+                wait_for(lambda data=data: not _kill_groups(data), "the servers to die")
+                shutil.rmtree(data, ignore_errors=True)
+
+    def rebuild(self, first: str, *, claims: bool = False) -> None:
+        """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
+        cluster = self.cluster
+        nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
+        start_and_join(replace(cluster.plan, nodes=tuple(nodes)), cluster.nodes, cluster.connect)
+        with cluster.admin() as client:
+            groups.await_nodes(client, RECOVERY_S, lambda text: None)
+            for group in client.each_group().values():
+                for lost in group.mirrors():
+                    group.forget_mirror(lost.cluster)
+        for volume in VOLUMES if claims else ():
+            cluster.keelfs("volume", "claim", cluster.url_of(volume))
+        self._start_mirror()
+        for mount in MOUNTS:
+            self.mount(mount)
+        cluster.mount(FAR, url=self.mirror.url)
+        self.leaders()
+        self.await_archive()
+
     def server_pid(self, node: str, group: int) -> int:
         return self.cluster.nodes[node].pid if group == 1 else wait_for(lambda: self.cluster.group_pid(node, group))
 
@@ -181,6 +246,15 @@ class World:
         """The lines of all logs that tell of a bug, or of data that did not reach its file."""
         logs = [*self.home.glob("*.log"), *self.mirror.home.glob("*.log")]
         return [f"{log}: {line[0]}" for log in logs for line in _COMPLAINT.finditer(log.read_text(errors="replace"))]
+
+
+def _kill_groups(data: Path) -> bool:
+    """Kill the servers of a node's further Raft groups. Returns whether there were any."""
+    pids = local_plan.group_servers(data).values()
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    return bool(pids)
 
 
 def _mirror_at(home: Path) -> Cluster:

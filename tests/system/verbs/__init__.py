@@ -10,6 +10,6 @@
   mounts, and so stops all threads while a mount is paused.
 """
 
-from tests.system.verbs import checks, commands, faults, files, upkeep
+from tests.system.verbs import backups, checks, commands, faults, files, upkeep
 
-__all__ = ["checks", "commands", "faults", "files", "upkeep"]
+__all__ = ["backups", "checks", "commands", "faults", "files", "upkeep"]

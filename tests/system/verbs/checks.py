@@ -89,6 +89,7 @@ def final_check(step: Step) -> None:
     for check in AT_THE_END:
         check(step)
     step.world.unmount()
+    step.world.listed.check()
     step.command("cluster", "verify", step.world.cluster.address)
     assert not (complaints := step.world.complaints()), complaints[:5]
 

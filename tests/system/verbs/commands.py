@@ -9,16 +9,15 @@ import shutil
 from dataclasses import replace
 from typing import Final
 
-from tests.system.model import AREAS, VOLUMES, Backup, Snapshot, area_of, is_file
+from tests.system.model import AREAS, VOLUMES, Snapshot, area_of, is_file
 from tests.system.plan import Kind, verb
 from tests.system.step import ROOT, SIZES, Skip, Step
-from tests.system.tree import Tree, build, difference, differences, require_equal, scan
+from tests.system.tree import Tree, build, difference, differences, scan
 from tests.system.verbs import files
 from tests.system.world import MOUNTS, RECOVERY_S
 from tests.waiting import wait_for
 
 _SNAPSHOTS_MAX: Final = 5
-_BACKUPS_MAX: Final = 3
 
 # -- snapshots and clones ------------------------------------------------------------------------------------------------------
 
@@ -150,29 +149,3 @@ def exceed_quota(step: Step) -> None:
     assert now <= limit, f"{now} bytes are used, with a quota of {limit}"
     step.command("quota", *step.pick([("unset", area), ("set", area, "--bytes", "100GiB")]))
     step.call(files.write, file, data, offset, user=ROOT)
-
-
-# -- backups -------------------------------------------------------------------------------------------------------------------
-
-
-@verb(Kind.COMMAND, weight=2)
-def back_up(step: Step) -> None:
-    backups, volume = step.model.backups, step.pick(list(VOLUMES))
-    [made] = json.loads(step.command("volume", "backup", "run", step.world.cluster.url_of(volume), "--json"))
-    backups.append(Backup(made["name"], volume, step.model.tree(VOLUMES[volume])))
-    if len(backups) > _BACKUPS_MAX:
-        old = backups.pop(step.chance.randrange(_BACKUPS_MAX))
-        words = ("volume", "backup", "delete", step.world.cluster.url_of(old.volume), old.name, "--yes")
-        step.command(*words, done="no backup", is_told=False)
-
-
-@verb(Kind.ALONE, weight=1)
-def restore_backup(step: Step) -> None:
-    """As a further volume, which shares the objects of the first."""
-    cluster, backup = step.world.cluster, step.pick(step.model.backups)
-    url, options = cluster.url_of(f"restored{step.number}"), ("--volume", backup.volume, "--backup", backup.name)
-    step.tell(f"backup {step.model.backups.index(backup)}, of {backup.volume}")
-    step.command("volume", "backup", "restore", cluster.store, url, *options, is_told=False)
-    with step.world.fresh_mount(url) as top:
-        require_equal(top, backup.tree)
-    step.command("volume", "destroy", url, "--force", "--yes")
