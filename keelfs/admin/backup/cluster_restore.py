@@ -75,7 +75,8 @@ class Wanted:
     @property
     def tls(self) -> ClientTlsFiles | None:
         """The new node's certificate. The old cluster can be asked with it, on a machine that has no other."""
-        return self.node and ClientTlsFiles.given(self.node.tls_ca, self.node.tls_cert, self.node.tls_key)
+        node = self.node
+        return ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key) if node is not None else None
 
 
 @dataclass(slots=True)
