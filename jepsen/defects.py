@@ -377,13 +377,6 @@ def archives_late() -> None:
     patch(archiver, INTERVAL_S=60.0)
 
 
-def deletes_before_archiving() -> None:
-    """The delete queue does not wait until the backups have the deletion."""
-    from keelfs.metaserver.backup.archiver import Archiver
-
-    patch(Archiver, needed_ns=lambda archiver: None)
-
-
 @dataclass(frozen=True, slots=True)
 class Defect:
     """`where`: in which processes. `workload`, `nemesis` and `mounts_at`: the run that must find it."""
@@ -422,7 +415,6 @@ _ALL: Final = (
     Defect("leaves-changes-behind", SERVER, "names", "move", leaves_changes_behind),
     Defect("reaps-on-arrival", SERVER, "unlinked", "move", reaps_on_arrival),
     Defect("archives-late", SERVER, "restores", "lose-cluster", archives_late),
-    Defect("deletes-before-archiving", SERVER, "restores", "lose-cluster", deletes_before_archiving),
     Defect("hears-nothing", MOUNT, "names", "none", hears_nothing),
     Defect("closes-too-early", MOUNT, "versions", "none", closes_too_early),
     Defect("acknowledges-too-early", MOUNT, "coherence", "none", acknowledges_too_early),

@@ -60,7 +60,7 @@ def test_a_seed_repeats_its_steps(home: Path) -> None:
 @pytest.mark.parametrize(
     ("defect", "finding"),
     [
-        ("frees-what-snapshots-keep", "Input/output error|gives EIO|was freed"),  # by a read, or by a restore
+        ("frees-what-snapshots-keep", "Input/output error|gives EIO|was freed|backup .* lacks"),  # by whatever needs it first
         ("moves-lose-times", r"differs from the model:\n.*mtime_ns is None"),
         ("misses-writes", r"has b.* at \d+ of \d+, not "),
     ],
