@@ -1,4 +1,4 @@
-"""`python -m bench.maintenance`: verification, backup, dump, gc and fsck of one large node. Needs root, for cgroups.
+"""`python -m bench.maintenance`: verification, dump, gc and fsck of one large node. Needs root, for cgroups.
 
 The server and the tools share a page cache of a quarter of the state. Meanwhile a client looks up cached names. A tenth of the
 files have an object, and the others are empty. The commands run with `chrt`, as docs/operations/long-work.md advises on a
@@ -34,7 +34,6 @@ from keelfs.protos import meta_pb2 as pb
 #: The arguments of `keelfs`, and whether the JSON that it writes is right for so many files.
 TOOLS: Final[dict[str, tuple[str, Callable[[str, int], bool]]]] = {
     "verify": ("cluster verify {url}", lambda said, files: True),
-    "backup": ("volume backup run {url} --json", lambda said, files: json.loads(said)[0]["files"] == files),
     "dump": ("volume dump {url} {scratch}/dump", lambda said, files: True),
     "gc": ("gc {url} --json", lambda said, files: json.loads(said)["live"]["objects"] == files // 10),
     "fsck": ("fsck {url} --json", lambda said, files: json.loads(said)["objects"] == files // 10),
@@ -96,7 +95,6 @@ def fill(home: Path, files: int) -> None:
 
 def measure(home: Path, files: int, name: str, memory_bytes: int) -> Row:
     """Start the node with an empty page cache, and run one tool. Raises BenchError."""
-    shutil.rmtree(home / "objects/_backups", ignore_errors=True)  # so that a backup is a full one
     with open(home / _STATE, "rb") as file:  # the cgroup must pay for each page
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
     with (
@@ -163,7 +161,7 @@ def main() -> int:
     parser.add_argument(
         "--files", type=int, default=100_000_000, help=f"each takes up to {_DISK_BYTES_A_FILE} bytes of the disk"
     )
-    parser.add_argument("--tools", nargs="*", choices=TOOLS, default=["verify", "backup", "gc", "fsck"])
+    parser.add_argument("--tools", nargs="*", choices=TOOLS, default=["verify", "gc", "fsck"])
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--keep", action="store_true", help="keep the node and the rows, for a later run with other tools")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")

@@ -139,7 +139,9 @@ class ClusterNodes:
     """What `keelfs up --nodes COUNT` runs, on a fresh directory: voters on loopback, mutual TLS everywhere. `learners`
     join them."""
 
-    def __init__(self, home: Path, count: int, learners: int = 0) -> None:
+    def __init__(self, home: Path, count: int, learners: int = 0, *, options: tuple[str, ...] = ()) -> None:
+        """`options`: of the voters' servers."""
+        self._options = options
         self.name = f"keelfs{count}"
         self._count = count
         self._learners = learners
@@ -154,7 +156,7 @@ class ClusterNodes:
             self._plan = plan = local_plan.make_cluster(self._home, self._count + self._learners)
             local_plan.prepare(plan)
             voters = replace(plan, nodes=plan.nodes[: self._count])
-            self._cluster = Supervisor(voters, None, lambda line: print(line, file=sys.stderr))
+            self._cluster = Supervisor(voters, None, lambda line: print(line, file=sys.stderr), server_options=self._options)
             self._cluster.start()
             with self._cluster.admin() as client:
                 start_learners(self._children, client, plan, self._count)
