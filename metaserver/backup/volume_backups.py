@@ -316,8 +316,7 @@ class VolumeBackups:
     ) -> None:
         """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
         archive, before = timeline.archive, self._listed.pop(uuid)
-        if removed:  # a cluster that was replaced a moment ago must not delete its successor's backups
-            await in_thread(timeline.require_own)
+        await in_thread(timeline.require_own)  # a cluster that was replaced a moment ago must leave its successor's list alone
         for entry, about in added.items():
             await in_thread(archive.add, entry, about)
         await in_thread(archive.remove, removed)

@@ -189,6 +189,16 @@ async def test_a_cluster_that_has_not_noticed_its_replacement_removes_no_backup(
         assert (bucket.archive.volumes(), len(snapshots(site))) == (before, 2)
 
 
+async def test_a_cluster_that_has_not_noticed_its_replacement_lists_no_backup(bucket: Bucket, tmp_path: Path) -> None:
+    """The successor would not keep its base, and would expire one of its own for it."""
+    async with bucket.served(tmp_path / "data") as site:
+        first = await fill(bucket, site, 1)
+        replace_cluster(bucket)
+        with pytest.raises(ClientError, match=REPLACED):
+            await back_up(site)
+        assert [one.name for one in bucket.earlier()] == [first]
+
+
 async def test_an_idle_cluster_notices_its_replacement(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.backup.archiver.CHECK_S", 0.02)
     async with bucket.served(tmp_path / "data") as site:
