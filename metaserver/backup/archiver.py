@@ -282,8 +282,9 @@ class Archiver:
         *older, newest = await in_thread(archive.timelines, group) or [""]
         if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID
             is_replaced = self._written[0] == archive.id and self._written[1] in older
-        elif is_replaced := any(is_timeline_of(one, own) for one in older):  # unless a source has taken its data back
-            is_replaced = succession.epoch(self._txn) <= (await in_thread(archive.describe_timeline, group, newest)).epoch
+        else:
+            former, epoch = [one for one in older if is_timeline_of(one, own)][-1:], succession.epoch(self._txn)
+            is_replaced = bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
         if is_replaced:
             raise ArchiveDamaged(
                 "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it must go "
@@ -421,6 +422,14 @@ def _guarded(call: Callable[[], _T]) -> _T:
 
 def _opened(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
+
+
+def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:
+    """Whether a cluster with this epoch was promoted after these timelines began, as a source that takes its data back is."""
+    try:
+        return all(epoch > archive.describe_timeline(group, one).epoch for one in timelines)
+    except ArchiveDamaged:
+        return False
 
 
 def _find_end(archive: Archive, group: int) -> _End | None:

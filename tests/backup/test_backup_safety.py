@@ -37,6 +37,7 @@ from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
 from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, flush, remove
+from tests.metaserver.mirrored import copied, promote
 from tests.metaserver.stream_peer import Harness, Peer
 from tests.waiting import DEADLINE_S, until
 
@@ -223,6 +224,20 @@ async def test_a_restore_that_was_never_started_leaves_the_archive_to_the_next_o
         await fill(bucket, site, 2)
         await bucket.has_all(site)
         assert await bucket.files_of_backups() == [{1}, {1, 2}]
+
+
+async def test_a_promoted_cluster_stays_replaced_by_a_restore_from_before_its_promotion(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "source") as site:
+        await fill(bucket, site, 1)
+        copied(site, tmp_path / "mirror")
+        then_ns = time.time_ns()
+    async with bucket.served(tmp_path / "mirror") as site:
+        await promote(site, force=True)
+        await flush(site)
+    await bucket.restore(tmp_path / "restored", until_ns=then_ns)
+    async with bucket.served(tmp_path / "mirror") as site:
+        with pytest.raises(ClientError, match=REPLACED):
+            await flush(site)
 
 
 async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
