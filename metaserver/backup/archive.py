@@ -213,8 +213,10 @@ class Archive:
     # --- timelines ---
 
     def timelines(self, group: int) -> list[str]:
-        """The timelines of a Raft group, the oldest first. The newest may have no base yet."""
-        return sorted(one[1] for one, _ in self._matching("timelines/", f"{group}/", _BEGUN))
+        """The timelines of a Raft group, the oldest first. The newest may have no base yet. One whose record is lost counts
+        while it has a base, because a restore would prefer that to a new timeline with a lower number."""
+        begun = {one[1] for one, _ in self._matching("timelines/", f"{group}/", _BEGUN)}
+        return sorted(begun | {one.timeline for one in self.bases(group)})
 
     def describe_timeline(self, group: int, timeline: str) -> changelog_pb2.ArchivedTimeline:
         return self._get(self._signed(f"timelines/{group}/{timeline}"), changelog_pb2.ArchivedTimeline)

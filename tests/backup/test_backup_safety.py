@@ -36,7 +36,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
-from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, flush, remove
+from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, files_in, flush, remove
 from tests.metaserver.mirrored import copied, promote
 from tests.metaserver.stream_peer import Harness, Peer
 from tests.waiting import DEADLINE_S, until
@@ -401,6 +401,23 @@ async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path
     async with bucket.served(tmp_path / "data") as site:
         await bucket.has_all(site)
         assert len(bucket.archive.timelines(1)) == 2
+
+
+async def test_the_loss_of_the_timelines_records_leads_no_restore_to_an_old_state(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    await bucket.restore(tmp_path / "data")
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 2)
+    shutil.rmtree(bucket.file("timelines"))
+    async with bucket.served(tmp_path / "data") as site:
+        await fill(bucket, site, 3)
+        assert files_in(await bucket.state()) == {1, 2, 3}
+    before = bucket.keys()
+    async with bucket.served(tmp_path / "lost") as site:
+        with pytest.raises(ClientError, match=REPLACED):
+            await flush(site)
+    assert bucket.keys() == before
 
 
 # --- keys and records ---
