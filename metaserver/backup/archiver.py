@@ -271,7 +271,8 @@ class Archiver:
                     _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
                     await in_thread(_list_end, archive, end)
         self._leave()
-        return await self._begin_timeline(archive, changelog)
+        is_unfinished = self._written == (archive.id, newest) and (end is None or end.base.timeline != newest)
+        return await self._begin_timeline(archive, changelog, newest if is_unfinished else await self._add_timeline(archive))
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
@@ -292,15 +293,18 @@ class Archiver:
             )
         return newest
 
-    async def _begin_timeline(self, archive: Archive, changelog: Changelog) -> Timeline:
-        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
+    async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
         about = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
         self._written = ("", "")  # an upload that fails may still have arrived
         name = await in_thread(archive.add_timeline, group, resources.cluster_id(), about)
         self._written = archive.id, name
+        return name
+
+    async def _begin_timeline(self, archive: Archive, changelog: Changelog, name: str) -> Timeline:
+        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
         with self._writing_base(archive, name) as (start, writing):
-            timeline = Timeline(archive, Base(group, name, start.index, ""), 0, 0, start)
+            timeline = Timeline(archive, Base(self._resources.config.group, name, start.index, ""), 0, 0, start)
             while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
                 await self._upload(timeline, changelog)
             timeline.base, timeline.base_bytes = writing.result()

@@ -360,6 +360,20 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         assert (await until(lambda: claimed(peer)), len(bucket.archive.bases())) == ([number], 1)
 
 
+async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their records are never deleted, and their numbers have six digits."""
+    fault = Fault(monkeypatch, "put", "/parts/")
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.write(await site.peer(), 1)
+        await fault.strikes(fault.hits + 3)
+        fault.end()
+        await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
+        await bucket.has_all(site)
+        assert len(bucket.archive.timelines(1)) == 1
+
+
 async def test_a_failed_pruning_is_reported_and_repeated_without_another_base(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
