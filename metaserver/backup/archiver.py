@@ -44,6 +44,7 @@ from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
+from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -306,7 +307,8 @@ class Archiver:
         with self._writing_base(archive, name) as (start, writing):
             timeline = Timeline(archive, Base(self._resources.config.group, name, start.index, ""), 0, 0, start)
             while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
-                await self._upload(timeline, changelog)
+                with contextlib.suppress(ObjectStoreError):  # it is repeated, and a large base must not start over for that
+                    await self._upload(timeline, changelog)
             timeline.base, timeline.base_bytes = writing.result()
         self._wants_pruning = True
         return timeline

@@ -360,6 +360,22 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         assert (await until(lambda: claimed(peer)), len(bucket.archive.bases())) == ([number], 1)
 
 
+async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keelfs.metaserver.admin.backup_admin.WAIT_S", 0.0)
+    slow, fault = Fault(monkeypatch, "put", "/parts/", hangs=True), Fault(monkeypatch, "put", "/log/")
+    async with bucket.served(tmp_path / "data") as site:
+        await slow.strikes()
+        await bucket.write(await site.peer(), 1)
+        await fault.strikes(3)
+        fault.end()
+        slow.end()
+        await until(lambda: archiver(site).timeline and not archiver(site).error, "a base")
+        await bucket.has_all(site)
+        assert slow.hits == 1
+
+
 async def test_a_first_base_that_keeps_failing_begins_only_one_timeline(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
