@@ -488,3 +488,14 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
     assert sharing.is_borrowed(bucket.store, "vol", other.archive.id)
     assert sharing.last_shared(bucket.store, "vol") >= number
     assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
+
+
+async def test_a_cluster_that_is_restored_from_an_archive_without_its_record_continues_it(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    shutil.rmtree(bucket.path / "_backups" / "clusters")
+    assert not (await bucket.restore(tmp_path / "data")).problems
+    async with bucket.served(tmp_path / "data") as site:
+        await bucket.has_all(site)

@@ -118,6 +118,8 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
             if group == FIRST and not wanted.group:
                 changes += _missing_groups(wanted, replay, groups, done)
             asyncio.run(_log(directories[group], replay, changes, done))
+        if not archive.exists():  # its record is lost, and no leader would write here
+            archive.create()
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
