@@ -135,6 +135,23 @@ def test_until_does_not_give_an_older_timeline_in_place_of_a_pruned_base(archive
             bases_for(archive, Target(1, until_ns=at(second)))
 
 
+def test_until_does_not_give_an_older_timeline_in_place_of_one_that_was_pruned_whole(archive: Archive) -> None:
+    first, _, third = (add_base(archive, begin(archive, f"cluster {second}", second), second) for second in (10, 20, 30))
+    archive.remove_bases(1, [first, third])
+    with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
+        bases_for(archive, Target(1, until_ns=at(25)))
+
+
+@pytest.mark.parametrize(("second", "wanted"), [(5, [10]), (25, [10, 30])], ids=["before all", "pruned"])
+def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Archive, second: int, wanted: list[int]) -> None:
+    add_base(archive, begin(archive, "old", 10), 10)
+    add_base(archive, add_base(archive, begin(archive, "new", 20), 30).timeline, 40)
+    with pytest.raises(ArchiveDamaged) as refusal:
+        bases_for(archive, Target(1, until_ns=at(second)))
+    advised = re.findall("--until '(.+?)'", str(refusal.value))
+    assert [bases_for(archive, Target(1, until_ns=_time_ns(one)))[0].at for one in advised] == wanted
+
+
 @pytest.mark.parametrize("is_missing", [True, False], ids=["gap", "damage"])
 async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
     bucket: Bucket, tmp_path: Path, is_missing: bool

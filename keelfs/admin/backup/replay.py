@@ -7,9 +7,11 @@ silence: a gap or damage is an error, unless the caller has asked for a time bef
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Final, Self
 
@@ -49,28 +51,41 @@ def bases_for(archive: Archive, target: Target) -> list[Base]:
     if target.backup is not None:
         best = retention.base_for(bases, target.backup)
     elif target.until_ns:
-        best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
+        best = _base_at(archive, target, bases)
     else:
         best = max(bases, default=None)
-    if best is not None and target.until_ns and _has_begun(archive, target, after=best.timeline):
-        best = None  # the state at that time was another timeline's, whose bases of that time are deleted
     if best is None:
-        when = f" from before {time_text(target.until_ns)}" if target.until_ns else " for this backup" * bool(target.backup)
-        raise ArchiveDamaged(f"{archive.store.url} has no state of Raft group {target.group}{when}")
+        raise ArchiveDamaged(_no_state(archive, target) + " for this backup" * bool(target.backup))
     return [one for one in reversed(bases) if one.timeline == best.timeline and one <= best]
 
 
-def _has_begun(archive: Archive, target: Target, after: str) -> bool:
-    """Whether a later timeline had replaced this one by the target's time. One that has never had a base does not count."""
-    later = {one.timeline for one in archive.bases(target.group) if one.timeline > after}
-    return any(archive.describe_timeline(target.group, one).created_ns <= target.until_ns for one in later)
+def _no_state(archive: Archive, target: Target) -> str:
+    return f"{archive.store.url} has no state of Raft group {target.group}"
+
+
+def _base_at(archive: Archive, target: Target, bases: list[Base]) -> Base:
+    """The last base before the target's time. Raises ArchiveDamaged if there is none, or if another timeline had replaced its
+    own by then: the state at that time was that one's, whose bases of that time are deleted."""
+    best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
+    nearest = []
+    if best is not None:
+        # Those behind the last base have never had a state. Of the others, the store does not tell.
+        later = [one for one in archive.timelines(target.group) if best.timeline < one <= bases[-1].timeline]
+        if not later or (ended_ns := archive.describe_timeline(target.group, later[0]).created_ns) > target.until_ns:
+            return best
+        nearest.append(ended_ns - _TICK_NS)
+    times = (_created_ns(archive, one) for one in bases if best is None or one > best)
+    nearest += islice((int(one) + _TICK_NS for one in times if one < math.inf), 1)
+    advice = " or ".join(f"--until '{time_text(one)[:23]}'" for one in nearest)
+    why = f"{_no_state(archive, target)} as of {time_text(target.until_ns)[:23]} UTC"
+    raise ArchiveDamaged(f"{why}; for the nearest one, use {advice}" if advice else why)
 
 
 def _created_ns(archive: Archive, base: Base) -> float:
     try:
         return archive.describe_base(base).created_ns
     except ArchiveDamaged:
-        return float("inf")
+        return math.inf
 
 
 class Replay:
