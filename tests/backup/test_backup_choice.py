@@ -24,7 +24,7 @@ from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import admin_pb2, changelog_pb2
 from tests.backup.archived import KEY, Bucket, files_in, flush
-from tests.waiting import until
+from tests.waiting import let_pass_async
 
 ONE, OTHER = "a" * 16, "b" * 16
 
@@ -85,8 +85,9 @@ def test_an_end_marker_counts_only_for_its_timeline_and_cannot_be_forged_or_rena
     assert (archive.end("old", "turned off again"), archive.ending()) == (False, "")
     copy(archive, f"_backups/{ONE}/ended/{first}", f"_backups/{ONE}/ended/{second}")
     assert archive.ending() == ""
-    Archive(archive.store, ONE, bytes(32))._put(f"_backups/{ONE}/ended/{second}", changelog_pb2.ArchiveNote(text="forged"))
-    assert archive.ending() == ""
+    forger = Archive(archive.store, ONE, bytes(32))
+    assert [begin(forger, cluster, 1) for cluster in ("old", "new")] == [first, second]
+    assert (forger.end("new", "forged"), archive.ending()) == (True, "")
 
 
 def test_a_base_does_not_start_over_after_a_passing_failure(archive: Archive, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,9 +118,9 @@ def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path
 
 def test_a_wrong_key_is_named_and_not_taken_for_an_empty_archive(archive: Archive, tmp_path: Path) -> None:
     fill(archive)
-    wrong = save_key(bytes(32), tmp_path / "key")
+    wrong, why = save_key(bytes(32), tmp_path / "key"), f"not have the recovery key {key_id(KEY)}"
     with (
-        pytest.raises(KeyUnusable, match=f"not have the recovery key {key_id(KEY)}"),
+        pytest.raises(KeyUnusable, match=why),
         source.in_store(archive.store.url, "", wrong),
     ):
         pass
@@ -167,7 +168,7 @@ async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
             await peer.create(b"file-%d" % number)
             await flush(site)
             ends.append(site.server.store.index_applied)
-            await until(lambda after_s=time.time() + 0.003: time.time() > after_s, "another millisecond")  # type: ignore[misc]
+            await let_pass_async(0.003, "an advised time counts milliseconds")
     broken = next(one.stored.key for one in bucket.archive.segments(1) if one.last > ends[0])
     bucket.store.put(broken, [b"rot"])
     bucket.store.delete([broken] * is_missing)

@@ -4,6 +4,7 @@ process."""
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import shutil
 import tempfile
@@ -30,6 +31,7 @@ from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, archives_in
 from keelfs.metaserver.backup.archiver import Archiver
+from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.objects import ownership, policies, sharing
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
@@ -253,7 +255,7 @@ async def test_a_deposed_leader_begins_no_timeline(bucket: Bucket, tmp_path: Pat
         ahead = changelog_pb2.ArchivedSegment(digest=b"its successor's", batches=[{"last": after + 100}])
         bucket.archive.add_segment(timeline.base, after, ahead)
         Fault(monkeypatch, "put", "/log/")  # after a failure, it reads its position again
-        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)
+        monkeypatch.setattr(archiver(site)._resources.replicator, "read_barrier", deposed)  # noqa: SLF001
         await peer.create(b"file-2")
         await until(lambda: "another node leads" in archiver(site).error or len(bucket.archive.timelines(1)) > 1)
         assert (len(bucket.archive.timelines(1)), len(bucket.earlier())) == (1, 1)
@@ -275,8 +277,9 @@ async def test_a_snapshot_that_the_store_does_not_list_is_no_backup_and_is_delet
         [volume], since_s = reads.volumes(site.server.store), (await ask(site, lambda client: client.status())).backup.since_s
         await until(lambda: time.time() > since_s + 1, "a second in which no former archive can have made a backup")
         listed = leader.newest(volume)
+        # What a leader leaves that ends before it has listed a backup.
         create = ops.CreateSnapshot(volume.root, b"backup-29990101T000000Z_2", ops.ROOT, b"/", catalog.Scope.BACKUP)
-        async with leader._working:  # as a leader that ends before it lists the backup
+        async with leader._working:  # noqa: SLF001 - no round may delete it yet
             assert not (await site.server.leader_state.writes.call(create)).errno
             assert (len(snapshots(site)), leader.newest(volume)) == (2, listed)
         await until(lambda: len(snapshots(site)) < 2, "the snapshot to be deleted")
@@ -416,11 +419,31 @@ async def test_a_rehearsal_reports_a_fatal_policy_and_only_damage_causes_a_new_b
         found, [first] = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent), bucket.archive.bases()
         assert (found.errors, found.is_damaged) == ([expiry.text], False)
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, expiry.text, "", needs_base=False))
-        assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])
+        assert (archiver(site)._is_base_due(), bucket.archive.bases()) == (False, [first])  # noqa: SLF001
         bucket.file(f"parts/{first.path}/0").unlink()
         assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).is_damaged
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", "", needs_base=True))
         await until(lambda: len(bucket.archive.bases()) == 2, "a new base")
+
+
+@pytest.mark.parametrize(("error", "first_s"), [("", 800), ("damage", 100)])
+async def test_a_failed_rehearsal_is_repeated_sooner_but_not_at_once(
+    monkeypatch: pytest.MonkeyPatch, error: str, first_s: int
+) -> None:
+    seconds = itertools.count(0, 50)
+    resources: Any = SimpleNamespace(
+        config=SimpleNamespace(rehearsal_command=["verify"], rehearsal_interval_s=800),
+        time=SimpleNamespace(clock_ns=lambda: next(seconds) * 10**9),
+        clock=lambda: 0.0,
+        store=None,
+    )
+    archiving: Any = SimpleNamespace(is_on=True, timeline=object())
+    monkeypatch.setattr("keelfs.metaserver.backup.rehearsals.SOON_S", 0.0)
+    monkeypatch.setattr(backups, "rehearsal", lambda _: SimpleNamespace(at_s=0, error=error))
+    monkeypatch.setattr(Rehearsals, "_rehearse", lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        await Rehearsals(resources, archiving).run()
+    assert next(seconds) == first_s + 50
 
 
 async def test_a_leader_continues_no_log_that_has_a_gap(bucket: Bucket, tmp_path: Path) -> None:
@@ -490,9 +513,7 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
     assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == bucket.archive.id
 
 
-async def test_a_cluster_that_is_restored_from_an_archive_without_its_record_continues_it(
-    bucket: Bucket, tmp_path: Path
-) -> None:
+async def test_a_cluster_restored_from_an_archive_without_its_record_continues_it(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
     shutil.rmtree(bucket.path / "_backups" / "clusters")
