@@ -89,7 +89,7 @@ class Bucket:
     @asynccontextmanager
     async def served(self, data: Path, **config: Any) -> AsyncIterator[Harness]:
         """A server that deletes without delay. A new one gets the volume and the backups."""
-        is_new = not data.exists()
+        is_new = not await asyncio.to_thread(data.exists)
         async with serving(data, volume=False, delete_delay_s=0.0, **config) as site:
             if is_new:
                 await self.set_up(site)
