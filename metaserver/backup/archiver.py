@@ -44,6 +44,7 @@ from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.store.errors import StoreError
+from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft.errors import ReplicationError
@@ -271,7 +272,8 @@ class Archiver:
                     _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
                     await in_thread(_list_end, archive, end)
         self._leave()
-        return await self._begin_timeline(archive, changelog)
+        is_unfinished = self._written == (archive.id, newest) and (end is None or end.base.timeline != newest)
+        return await self._begin_timeline(archive, changelog, newest if is_unfinished else await self._add_timeline(archive))
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
@@ -282,8 +284,9 @@ class Archiver:
         *older, newest = await in_thread(archive.timelines, group) or [""]
         if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID
             is_replaced = self._written[0] == archive.id and self._written[1] in older
-        elif is_replaced := any(is_timeline_of(one, own) for one in older):  # unless a source has taken its data back
-            is_replaced = succession.epoch(self._txn) <= (await in_thread(archive.describe_timeline, group, newest)).epoch
+        else:
+            former, epoch = [one for one in older if is_timeline_of(one, own)][-1:], succession.epoch(self._txn)
+            is_replaced = bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
         if is_replaced:
             raise ArchiveDamaged(
                 "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it must go "
@@ -291,17 +294,21 @@ class Archiver:
             )
         return newest
 
-    async def _begin_timeline(self, archive: Archive, changelog: Changelog) -> Timeline:
-        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
+    async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
         about = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
         self._written = ("", "")  # an upload that fails may still have arrived
         name = await in_thread(archive.add_timeline, group, resources.cluster_id(), about)
         self._written = archive.id, name
+        return name
+
+    async def _begin_timeline(self, archive: Archive, changelog: Changelog, name: str) -> Timeline:
+        """Write the first base of a new timeline. The log follows meanwhile, because the changelog does not wait for it."""
         with self._writing_base(archive, name) as (start, writing):
-            timeline = Timeline(archive, Base(group, name, start.index, ""), 0, 0, start)
+            timeline = Timeline(archive, Base(self._resources.config.group, name, start.index, ""), 0, 0, start)
             while not (await asyncio.wait([writing], timeout=INTERVAL_S))[0]:
-                await self._upload(timeline, changelog)
+                with contextlib.suppress(ObjectStoreError):  # it is repeated, and a large base must not start over for that
+                    await self._upload(timeline, changelog)
             timeline.base, timeline.base_bytes = writing.result()
         self._wants_pruning = True
         return timeline
@@ -421,6 +428,14 @@ def _guarded(call: Callable[[], _T]) -> _T:
 
 def _opened(settings: BackupSettings) -> Archive:
     return Archive(open_store(settings.store, create=False), settings.archive, settings.secret)
+
+
+def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch: int) -> bool:
+    """Whether a cluster with this epoch was promoted after these timelines began, as a source that takes its data back is."""
+    try:
+        return all(epoch > archive.describe_timeline(group, one).epoch for one in timelines)
+    except ArchiveDamaged:
+        return False
 
 
 def _find_end(archive: Archive, group: int) -> _End | None:
