@@ -125,7 +125,11 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         if request.check_only:
             return admin_pb2.DestroyVolumeReply()
         async with leader_state.volume_backups.destroying(volume):
-            self._require_destroyable(leader_state, volume, force=request.force)  # the store may have taken seconds
+            try:
+                self._require_destroyable(leader_state, volume, force=request.force)  # the store may have taken seconds
+            except AdminError as error:
+                why = f"{error}. The volume stays, but its earlier backups were already removed"
+                raise AdminError(error.errno, error.reason, why) from error
             # The first step marks the volume, so that no client can attach any more.
             limit = 0 if request.begin_only else DESTROY_STEP
             removed = inodes = await _destroy_step(leader_state, volume, call.identity, limit)

@@ -154,13 +154,17 @@ def chain(after: int, segments: Iterable[Segment]) -> list[Segment]:
     return found
 
 
-def archives_in(store: ObjectStore, wanted: str = "") -> dict[str, str]:
-    """The IDs of the archives in a store, each with the ID of its recovery key. If the record of the `wanted` one is lost, or
-    that of all, any other object of an archive tells the same. Raises ObjectStoreError."""
-    found = {one[1]: one[0] for info in store.list(f"{FOLDER}/clusters/") if (one := _CLUSTER.fullmatch(info.key))}
-    if (wanted or not found) and wanted not in found and re.fullmatch("[0-9a-f]*", wanted):
-        listed = islice(store.list(f"{FOLDER}/{wanted}"), _DELETE_BATCH)
-        found |= {one[1]: one[0] for info in listed if (one := _ANY.fullmatch(info.key))}
+def archives_in(store: ObjectStore) -> dict[str, str]:
+    """The IDs of the archives in a store, each with the ID of its recovery key. If the record of one is lost, any other of its
+    objects tells the same. Raises ObjectStoreError."""
+    found, listed = dict[str, str](), store.list(f"{FOLDER}/")
+    while (info := next(listed, None)) is not None:
+        if one := _CLUSTER.fullmatch(info.key):
+            found[one[1]] = info.key
+        elif one := _ANY.fullmatch(info.key):
+            found.setdefault(one[1], info.key)
+            if isinstance(store, Seekable):  # skip the rest of this archive: "0" follows "/"
+                listed = store.list_after(f"{FOLDER}/", f"{FOLDER}/{one[1]}0")
     return {name: bytes(store.get(key, 0, _KEY_AT))[len(_MAGIC) :].hex() for name, key in found.items()}
 
 

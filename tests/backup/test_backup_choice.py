@@ -15,7 +15,7 @@ from keelfs.admin.backup import source
 from keelfs.admin.backup.replay import Replay, Target, bases_for
 from keelfs.admin.stores.backup_setup import save_key
 from keelfs.base.forked import silent
-from keelfs.cli.commands.backup import _time_ns
+from keelfs.cli.commands.backup import time_ns
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
 from keelfs.objects.garbage import Kind, Needed, SliceSet, is_kept
 from keelfs.objects.key_source import KeyUnusable, key_id
@@ -112,6 +112,7 @@ def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path
     shutil.rmtree(tmp_path / "store" / "_backups" / "clusters")
     assert archives_in(archive.store) == {ONE: key_id(KEY)}
     Archive(archive.store, OTHER, KEY).create()
+    assert list(archives_in(archive.store)) == [ONE, OTHER], "a restore would choose the other one without asking"
     with source.in_store(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as found:
         assert listed(found.archive) == listed(archive)
 
@@ -150,7 +151,7 @@ def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Ar
     with pytest.raises(ArchiveDamaged) as refusal:
         bases_for(archive, Target(1, until_ns=at(second)))
     advised = re.findall("--until '(.+?)'", str(refusal.value))
-    assert [bases_for(archive, Target(1, until_ns=_time_ns(one)))[0].at for one in advised] == wanted
+    assert [bases_for(archive, Target(1, until_ns=time_ns(one)))[0].at for one in advised] == wanted
 
 
 @pytest.mark.parametrize("is_missing", [True, False], ids=["gap", "damage"])
@@ -175,7 +176,7 @@ async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
     with pytest.raises(ArchiveDamaged, match="has a gap" if is_missing else "is damaged") as refusal:
         await asyncio.to_thread(replayed, 0)
     [advised] = re.findall("--until '(.+?)'", str(refusal.value))
-    assert await asyncio.to_thread(replayed, _time_ns(advised)) == {1}
+    assert await asyncio.to_thread(replayed, time_ns(advised)) == {1}
     with pytest.raises(ArchiveDamaged, match="intact up to"):
         await asyncio.to_thread(replayed, time.time_ns())
 

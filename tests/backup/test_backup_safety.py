@@ -331,7 +331,7 @@ async def test_a_volume_that_is_mounted_while_its_backups_are_removed_is_not_des
         await slow.strikes()
         await site.peer()
         slow.end()
-        with pytest.raises(ClientError, match="1 session"):
+        with pytest.raises(ClientError, match=r"1 session.* earlier backups were already removed"):
             await destroying
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed again")
 
@@ -520,3 +520,14 @@ async def test_a_cluster_restored_from_an_archive_without_its_record_continues_i
     assert not (await bucket.restore(tmp_path / "data")).problems
     async with bucket.served(tmp_path / "data") as site:
         await bucket.has_all(site)
+
+
+async def test_a_restore_that_cannot_write_to_the_archive_fails_before_it_reads_a_base(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await fill(bucket, site, 1)
+    _, reading = Fault(monkeypatch, "put", "_backups/"), Fault(monkeypatch, "get", "/parts/")
+    with pytest.raises(ObjectStoreError, match="the store refuses"):
+        await bucket.restore(tmp_path / "data")
+    assert not reading.hits

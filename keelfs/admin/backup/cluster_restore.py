@@ -111,6 +111,7 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     if not wanted.force:
         _require_abandoned(source, groups, wanted.tls)
     directories = _prepare(wanted, groups)
+    archive.create()  # its record may be lost. And credentials that only read must fail now, not after the replay
     with contextlib.ExitStack() as stack:
         replays, stores = dict[int, Replay](), _Stores(stack)
         for group, directory in directories.items():
@@ -125,8 +126,6 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
             if group == FIRST and not wanted.group:
                 changes += _missing_groups(wanted, replay, groups, done)
             asyncio.run(_log(directories[group], replay, changes, done))
-        if not archive.exists():  # its record is lost, and no leader would write here
-            archive.create()
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)

@@ -60,7 +60,7 @@ def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[Source]:
 def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[Source]:
     """The only archive in a store, or that with the ID `cluster`. Raises ClientError, also for errors of the store later."""
     with _opened(url) as store:
-        found = archives_in(store, cluster)
+        found = archives_in(store)
         if not found:
             why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
             raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
