@@ -26,7 +26,8 @@ from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
 T = TypeVar("T")
 
 KEY = bytes(range(32))
-_SIZE = 5000
+#: Of a slice, and of its object. Only the size of that is checked.
+_SIZE, _STORED = 5000, 5056
 
 
 async def ask(site: Harness, call: Callable[[AdminClient], T]) -> T:
@@ -99,7 +100,7 @@ class Bucket:
         """Create a closed file with one object, and return its slice."""
         ino = ino_of(await peer.create(b"file-%d" % number))
         first = (await peer.change(lease_ids=pb.LeaseIds(kind=LEASE_SLICES, count=1))).first
-        self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_SIZE)])
+        self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_STORED)])
         piece = pb.NewSlice(slice=first, size=_SIZE, len=_SIZE)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno
         await peer.send(pb.ClientFrame(released=[ino]))

@@ -65,8 +65,8 @@ def test_what_is_written_is_read_again_and_the_store_shows_none_of_it(
 def test_another_key_neither_reads_nor_forges(archive: Archive) -> None:
     own, stranger = add_base(archive, 3), Archive(archive.store, ID, bytes(32))
     assert (archive.exists(), stranger.exists()) == (True, False)
-    with pytest.raises(ArchiveDamaged, match="not written with this recovery key"):
-        stranger.describe_base(own)
+    with pytest.raises(ArchiveDamaged):
+        list(stranger.chunks(own, archive.describe_base(own)))
     forged = add_base(stranger, 4)
     with pytest.raises(ArchiveDamaged):
         archive.describe_base(forged)

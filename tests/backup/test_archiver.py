@@ -45,7 +45,7 @@ class Outage:
         def failing(store: LocalDir, key: str, parts: Any) -> None:
             if self.part is not None and self.part in key:
                 self.refused += 1
-                raise ObjectStoreError("the store is away")
+                raise ObjectStoreError("the store is away", transient=False)
             put(store, key, parts)
 
         monkeypatch.setattr(LocalDir, "put", failing)
@@ -195,7 +195,7 @@ async def new_base(bucket: Bucket, site: Harness) -> None:
     """As after a rehearsal that has failed."""
     archiver = site.server.leader_state.archiver
     before = archiver.timeline.base
-    await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", ""))
+    await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "damage", "", needs_base=True))
     await until(lambda: archiver.timeline.base != before, "a new base")
 
 
@@ -252,10 +252,12 @@ async def test_each_new_leader_continues_the_timeline(bucket: Bucket, tmp_path: 
 
 
 @pytest.mark.parametrize("behind", [1, 2], ids=["source", "target"])
+@pytest.mark.sampled(2)
 async def test_a_move_waits_for_the_archives_of_both_groups(
     bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, behind: int
 ) -> None:
     outage, said = Outage(monkeypatch), list[str]()
+    monkeypatch.setattr(relocation, "_REPORT_S", 0)
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("vol", 1, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
@@ -263,7 +265,8 @@ async def test_a_move_waits_for_the_archives_of_both_groups(
         outage.part = f"/log/{behind}/"
         moving = asyncio.create_task(nodes.admin(lambda client: relocation.move(client, "vol", 2, said.append)))
         try:
-            await until(lambda: moving.done() or "backup of the " + ["source", "target"][behind - 1] in "".join(said))
+            await until(lambda: moving.done() or "waiting" in "".join(said))
+            await outage.lasts(25)
             assert not moving.done()
         finally:
             outage.part = None
@@ -333,7 +336,7 @@ async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Buc
         await bucket.write(peer := await site.peer(), 1)
         site.server.store.put(b"\xfe rot", b"x")
         await bucket.write(peer, 2)
-        assert (await rehearsed(bucket, site)).errors
+        assert "differs from the live one" in (await rehearsed(bucket, site)).errors[0]
 
 
 async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interruption(
