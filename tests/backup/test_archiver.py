@@ -336,7 +336,7 @@ async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Buc
         await bucket.write(peer := await site.peer(), 1)
         site.server.store.put(b"\xfe rot", b"x")
         await bucket.write(peer, 2)
-        assert "differs from the live one" in (await rehearsed(bucket, site)).errors[0]
+        assert "gives another result than in the cluster" in (await rehearsed(bucket, site)).errors[0]
 
 
 async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interruption(
