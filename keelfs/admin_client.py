@@ -27,7 +27,7 @@ import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
+from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles, admin_port_failure
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.volume_lists import all_volumes
@@ -748,27 +748,7 @@ class AdminClient:
         if _GIVEN_UP in details:
             why = f"{node} accepts connections but does not answer; check whether its server hangs or is overloaded"
             return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
-        if "WRONG_VERSION_NUMBER" in details:
-            why = f"{node} does not use TLS; omit --tls-ca, or set up TLS on the server"
-            return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
-        if expired := tls.files.expired():
-            return ClientError(f"no TLS connection to {node}: {expired}", exit_code=ExitCode.DENIED)
-        if "certificate has expired" in details:
-            why = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
-            return ClientError(why, exit_code=ExitCode.DENIED)
-        if "CERTIFICATE_VERIFY_FAILED" in details:
-            return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
-        if "Hostname Verification" in details:
-            why = f"the certificate of {node} was not made for that address; add it with 'keelfs cluster certs renew --host'"
-            return ClientError(why, exit_code=ExitCode.DENIED)
-        if tls.files.cert is None:
-            why = (
-                f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. Tokens do not work there, "
-                "only for mount, clone and compact"
-            )
-            return ClientError(why, exit_code=ExitCode.DENIED, errno=_errno.EACCES)
-        why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
-        return ClientError(why, exit_code=ExitCode.DENIED)
+        return admin_port_failure(tls.files, node, details)
 
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:

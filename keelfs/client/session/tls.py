@@ -10,6 +10,7 @@ Renewed files take effect for new connections. If they are not valid, the client
 from __future__ import annotations
 
 import datetime
+import errno
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
@@ -178,3 +179,28 @@ def _no_passphrase() -> str:
 
 def _reason(error: Exception) -> str:
     return str(getattr(error, "reason", None) or error).lower().replace("_", " ")
+
+
+def admin_port_failure(files: ClientTlsFiles, node: str, details: str) -> ClientError:
+    """Explain why no TLS connection to an admin port came about. `details`: the text of gRPC's error."""
+    if "WRONG_VERSION_NUMBER" in details:
+        why = f"{node} does not use TLS; omit --tls-ca, or set up TLS on the server"
+        return ClientError(why, exit_code=ExitCode.UNAVAILABLE)
+    if expired := files.expired():
+        return ClientError(f"no TLS connection to {node}: {expired}", exit_code=ExitCode.DENIED)
+    if "certificate has expired" in details:
+        why = f"the certificate of {node} has expired; make a new one for the node with: keelfs cluster certs renew"
+        return ClientError(why, exit_code=ExitCode.DENIED)
+    if "CERTIFICATE_VERIFY_FAILED" in details:
+        return ClientError(f"the certificate of {node} was not signed by the CA in --tls-ca", exit_code=ExitCode.DENIED)
+    if "Hostname Verification" in details:
+        why = f"the certificate of {node} was not made for that address; add it with 'keelfs cluster certs renew --host'"
+        return ClientError(why, exit_code=ExitCode.DENIED)
+    if files.cert is None:
+        why = (
+            f"the admin port {node} needs a client certificate; give --tls-cert and --tls-key. Tokens do not work there, "
+            "only for mount, clone and compact"
+        )
+        return ClientError(why, exit_code=ExitCode.DENIED, errno=errno.EACCES)
+    why = f"no TLS connection to {node}: it may not accept this client's certificate (--tls-cert)"
+    return ClientError(why, exit_code=ExitCode.DENIED)
