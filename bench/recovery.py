@@ -84,7 +84,7 @@ class _Backups:
         shutil.rmtree(self._directory, ignore_errors=True)
         self._directory.mkdir()
         self._client.set_backups(self.url, self._key)
-        self._client.run_backup("")
+        self._client.flush_backups()
 
     def end(self) -> None:
         self._client.set_backups("", b"")
@@ -139,7 +139,7 @@ def measure_restore(home: Path, files: int, log_share: float) -> str:
             wanted = log_share * max(base_bytes // 2, retention.LOG_BYTES_MIN)
             tls = own_certificates.own_note().files
             changes = _create(address, "big", tls, LOADS["batched"], lambda _: backups.counted_bytes() < wanted)
-            client.run_backup("")
+            client.flush_backups()
         newest_bytes, segments = backups.sizes()
         if newest_bytes != base_bytes:
             raise BenchError("the leader has written a new base; give a smaller --log-share")
@@ -210,7 +210,7 @@ def _turns(nodes: ClusterNodes, client: AdminClient, backups: _Backups, seconds:
         logged, before_s = backups.counted_bytes() if is_on else 0, processes.cpu_s(pids)
         made = _create(address, "cost", nodes.tls, in_flight, _for_seconds(seconds))
         if is_on:
-            client.run_backup("")
+            client.flush_backups()
         client.checkpoint()
         used_s, logged = processes.cpu_s(pids) - before_s, backups.counted_bytes() - logged if is_on else 0
         if logged < 0 or (nodes.address(), nodes.pids()[LEADER]) != (address, *pids):

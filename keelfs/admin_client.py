@@ -275,10 +275,13 @@ class AdminClient:
         request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
 
-    def run_backup(self, volume: str, *, whole_log: bool = False) -> admin_pb2.Backup:
-        """Make an earlier backup of a volume. Without one, only wait until the store has all changes of this Raft group."""
-        request = admin_pb2.RunBackupRequest(volume=volume, whole_log=whole_log)
-        return self._call("RunBackup", request, timeout_s=_LONG_S, reads=not volume)  # type: ignore[no-any-return]
+    def run_backup(self, volume: str) -> admin_pb2.Backup:
+        """Make an earlier backup of a volume."""
+        return self._call("RunBackup", admin_pb2.RunBackupRequest(volume=volume), timeout_s=_LONG_S)  # type: ignore[no-any-return]
+
+    def flush_backups(self, *, whole_log: bool = False) -> None:
+        """Wait until the store has all changes of this Raft group. `whole_log`: also the entries that change no file."""
+        self._call("RunBackup", admin_pb2.RunBackupRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
 
     def delete_backup(self, backup: admin_pb2.Backup) -> None:
         """The volume need not exist any more."""

@@ -267,10 +267,13 @@ class ArchivedSegment(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
+    ADMINS_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     """of the last record"""
     next_slice: _builtins.int
     """the state's counter, then or later"""
+    admins: _builtins.str
+    """where the nodes were, as in ArchivedBase"""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___Batch]: ...
     def __init__(
@@ -279,10 +282,11 @@ class ArchivedSegment(_message.Message):
         batches: _abc.Iterable[Global___Batch] | None = ...,
         digest: _builtins.bytes = ...,
         next_slice: _builtins.int = ...,
+        admins: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "digest", b"digest", "next_slice", b"next_slice"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "batches", b"batches", "digest", b"digest", "next_slice", b"next_slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -25,6 +25,7 @@ from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import check_store
+from keelfs.objects import ownership
 from keelfs.objects.key_source import key_id
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
@@ -57,11 +58,11 @@ class BackupAdmin(AdminPortService):
         _log.info("backups are set up" if wanted.store else "backups are off", store=wanted.store, archive=wanted.archive)
         reply = _told(wanted)
         reply.groups_behind.extend(await catalog.unconfirmed())
-        if before is not None and before.archive not in ("", wanted.archive):
+        if before is not None and before.store and before != wanted:
             why = f"its backups go to {wanted.store}, as {wanted.archive}" if wanted.store else "its backups were turned off"
             with contextlib.suppress(*FAILURES):  # often that store is why the settings change
                 async with asyncio.timeout(WAIT_S / 2):
-                    reply.has_ended_former = await in_thread(_end, before, self._resources.cluster_id(), why)
+                    reply.has_ended_former = await in_thread(_end, before, wanted, self._resources.cluster_id(), why)
         with contextlib.suppress(FsError):  # the status reports a first base that fails or takes long
             await leader_state.archiver.flush(WAIT_S)
         return reply
@@ -142,8 +143,13 @@ def _continued_or_created(before: BackupSettings | None, new: BackupSettings) ->
         return new
 
 
-def _end(settings: BackupSettings, cluster_id: str, why: str) -> bool:
+def _end(settings: BackupSettings, now: BackupSettings, cluster_id: str, why: str) -> bool:
+    """Mark the former archive as ended, unless it is the present one under another address."""
     with contextlib.closing(open_store(settings.store, create=False)) as store:
+        if now.archive == settings.archive:
+            with contextlib.closing(open_store(now.store, create=False)) as present:
+                if ownership.same_place(store, present):
+                    return False
         return Archive(store, settings.archive, settings.secret).end(cluster_id, why)
 
 

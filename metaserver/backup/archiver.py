@@ -110,12 +110,12 @@ class Archiver:
         self.owns_data: Final = owns_data
         self._news = asyncio.Event()  # of anything that `until` may wait for; never stays set
         self._settings = BackupSettings()  # those of `timeline`
-        self._changed = resources.last_record()  # the newest record that a restore needs
-        self._has = self._has_ns = -1  # the archive has all records up to this index, and up to this steady time
+        self._needed = resources.last_record()  # the newest record that a restore needs
+        self._archived = self._archived_ns = -1  # the archive has all records up to this index, and up to this steady time
         self._behind_since_s = self._clock()
-        self._hurried = -1
+        self._flushed = -1  # somebody waits for this record, so its upload does not wait for the interval
         self._failures = 0
-        self._written = ("", "")  # the archive and the timeline that this leadership has last begun or continued
+        self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
         self.timeline: Timeline | None = None
@@ -138,15 +138,15 @@ class Archiver:
     @property
     def lag_s(self) -> float:
         """The age of the oldest change that the archive lacks. A new leader knows only since when it leads."""
-        return self._clock() - self._behind_since_s if self._changed > self._has else 0.0
+        return self._clock() - self._behind_since_s if self._needed > self._archived else 0.0
 
     def has(self, index: int) -> bool:
         """Whether no backup lacks the records up to this index."""
-        return not self.is_on or self._has >= min(index, self._changed)
+        return not self.is_on or self._archived >= min(index, self._needed)
 
     def needed_ns(self) -> int | None:
         """The steady time up to which slices that were queued for deletion may be deleted; None: there is no limit."""
-        return None if self.has(self._changed) else self._has_ns
+        return None if self.has(self._needed) else self._archived_ns
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Follow an applied entry. What the leader logs by itself while nothing happens goes along with the next change."""
@@ -155,14 +155,15 @@ class Archiver:
 
     def want_all(self) -> None:
         """Archive all entries that are applied."""
-        was_current, self._changed = self._changed <= self._has, self._txn.index_applied
+        was_current, self._needed = self._needed <= self._archived, self._txn.index_applied
         if was_current:
             self._behind_since_s = self._clock()
             self._tell()
 
     def on_settings(self, _item: Item, _: Result) -> None:
         """Leave the archive at once if the settings name another one."""
-        if backups.settings(self._txn) != self._settings:
+        if (now := backups.settings(self._txn) or BackupSettings()) != self._settings:
+            self._wants_base = now.archive == self._settings.archive  # the new address may lead to an incomplete copy
             self._leave()
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
@@ -175,13 +176,13 @@ class Archiver:
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
-        wanted = self._hurried = self._changed
+        wanted = self._flushed = self._needed
         failures = self._failures
         self._tell()
-        await self._until(lambda: self._has >= wanted or self._failures > failures or not self.is_on, limit_s)
+        await self._until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
         if not self.is_on:
             raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}, at a mirror's source")
-        if self._has < wanted or self.timeline is None:
+        if self._archived < wanted or self.timeline is None:
             raise FsError(errno.EIO, f"the backups are not current: {self._log_error or 'the leader is still writing them'}")
         return self.timeline
 
@@ -214,11 +215,11 @@ class Archiver:
             if began_s - checked_s >= CHECK_S:
                 await in_thread(timeline.require_own)
                 checked_s = began_s
-            if self._changed > self._has or self._log_error:
+            if self._needed > self._archived or self._log_error:
                 await self._upload(timeline, changelog)
                 pause_s = began_s + INTERVAL_S - self._clock()
-                await self._until(lambda: self.timeline is None or self._hurried > self._has, pause_s)
-            await self._until(lambda: self.timeline is None or self._changed > self._has, CHECK_S)
+                await self._until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
+            await self._until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
             if self.timeline is not timeline:
                 return
 
@@ -234,12 +235,13 @@ class Archiver:
                 break
             self._require_current(timeline.archive)
             segment.digest, segment.next_slice = end.digest, numbers.counter(self._txn, keys.NEXT_SLICE)
+            segment.admins = self._resources.admins()
             stored = await in_thread(timeline.archive.add_segment, timeline.base, timeline.end.index, segment)
             timeline.log_bytes += max(stored, retention.SEGMENT_BYTES_MIN)
             timeline.end = end
         if self.timeline is timeline:
             # Later entries may have the same time as the last one here.
-            self._has, self._has_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
+            self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
             self._log_error = ""
             self._tell()
 
@@ -262,44 +264,46 @@ class Archiver:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             match await _compare(changelog, end.point):
                 case _History.HAS_IT if is_own and end.base.timeline == newest and end.is_intact:
-                    self._written = archive.id, newest
+                    self._own_timeline = archive.id, newest
                     return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
                 case _History.HAS_IT:
-                    pass
+                    pass  # nothing is lost, so a new timeline is enough
                 case _History.TOO_OLD if is_own:
-                    pass
+                    pass  # the same: this cluster has written all of it
                 case _:
                     _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
                     await in_thread(_list_end, archive, end)
         self._leave()
-        is_unfinished = self._written == (archive.id, newest) and (end is None or end.base.timeline != newest)
+        is_unfinished = self._own_timeline == (archive.id, newest) and (end is None or end.base.timeline != newest)
         return await self._begin_timeline(archive, changelog, newest if is_unfinished else await self._add_timeline(archive))
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
-        group, own = self._resources.config.group, self._resources.cluster_id()
         if not await in_thread(archive.exists):
             why = f"{archive.store.url} no longer has this cluster's backups; bring them back, or begin anew with {_SET_UP}"
             raise ArchiveDamaged(why)
-        *older, newest = await in_thread(archive.timelines, group) or [""]
-        if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID
-            is_replaced = self._written[0] == archive.id and self._written[1] in older
-        else:
-            former, epoch = [one for one in older if is_timeline_of(one, own)][-1:], succession.epoch(self._txn)
-            is_replaced = bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
-        if is_replaced:
+        *older, newest = await in_thread(archive.timelines, self._resources.config.group) or [""]
+        if await self._is_replaced(archive, older, newest):
             raise ArchiveDamaged(
                 "a cluster that was restored, recovered or promoted has taken over these backups. Stop this one; if it must go "
                 f"on too, give it backups of its own with `keelfs backup setup --off`, and then {_SET_UP}"
             )
         return newest
 
+    async def _is_replaced(self, archive: Archive, older: list[str], newest: str) -> bool:
+        own = self._resources.cluster_id()
+        if is_timeline_of(newest, own):  # a copy of a single server's directory has the same ID, and may have begun it
+            return self._own_timeline[0] == archive.id and self._own_timeline[1] in older
+        former = [one for one in older if is_timeline_of(one, own)][-1:]
+        group, epoch = self._resources.config.group, succession.epoch(self._txn)
+        return bool(former) and not await in_thread(_is_promoted_since, archive, group, [*former, newest], epoch)
+
     async def _add_timeline(self, archive: Archive) -> str:
         resources, group = self._resources, self._resources.config.group
         about = changelog_pb2.ArchivedTimeline(created_ns=resources.time.wall_ns(), epoch=succession.epoch(self._txn))
-        self._written = ("", "")  # an upload that fails may still have arrived
+        self._own_timeline = ("", "")  # an upload that fails may still have arrived
         name = await in_thread(archive.add_timeline, group, resources.cluster_id(), about)
-        self._written = archive.id, name
+        self._own_timeline = archive.id, name
         return name
 
     async def _begin_timeline(self, archive: Archive, changelog: Changelog, name: str) -> Timeline:
@@ -314,7 +318,7 @@ class Archiver:
         return timeline
 
     def _leave(self) -> None:
-        self.timeline, self._has, self._has_ns = None, -1, -1
+        self.timeline, self._archived, self._archived_ns = None, -1, -1
 
     # --- bases ---
 
@@ -460,6 +464,12 @@ def _end_after(archive: Archive, base: Base, *, is_intact: bool) -> _End:
     return _End(
         base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_intact and not listed
     )
+
+
+def keep_end(archive: Archive, group: int) -> None:
+    """List the latest state of a Raft group that no cluster continues as an earlier backup of each of its volumes."""
+    if (end := _find_end(archive, group)) is not None:
+        _list_end(archive, end)
 
 
 def _list_end(archive: Archive, end: _End) -> None:

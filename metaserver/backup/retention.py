@@ -12,7 +12,7 @@ from keelfs.metaserver.backup.archive import Base, Earlier
 DAILY_MAX: Final = 8
 #: A segment counts as at least this large, because a restore needs a request for each.
 SEGMENT_BYTES_MIN: Final = 16 << 10
-#: A shorter log is replayed in seconds.
+#: A shorter log is replayed in a few minutes at most.
 LOG_BYTES_MIN: Final = 8 << 20
 _DAY_S: Final = 86400
 

@@ -36,7 +36,7 @@ async def ask(site: Harness, call: Callable[[AdminClient], T]) -> T:
 
 
 async def flush(site: Harness) -> None:
-    await ask(site, lambda client: client.run_backup("", whole_log=True))
+    await ask(site, lambda client: client.flush_backups(whole_log=True))
 
 
 async def back_up(site: Harness) -> str:

@@ -82,7 +82,7 @@ async def test_an_idle_cluster_writes_nothing_until_the_next_change(bucket: Buck
         before, writes = bucket.keys(), site.server.leader_state.writes
         for op in (ops.Reap((), 1), ops.NoteRehearsal(bucket.archive.id, "", ""), ops.NoteMirror("m", "h:1", 1, 1)):
             assert not (await writes.call(op)).errno
-        await ask(site, lambda client: client.run_backup(""))
+        await ask(site, lambda client: client.flush_backups())
         await let_pass_async(0.1, "several intervals")
         assert (bucket.keys(), (await status(site)).backup.lag_ms) == (before, 0)
         await bucket.write(await site.peer(), 1)
@@ -261,7 +261,7 @@ async def test_a_move_waits_for_the_archives_of_both_groups(
     async with groups(tmp_path, 2) as nodes:
         await nodes.create("vol", 1, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
-        await nodes.admin(lambda client: [client.run_backup("vol"), client.of_group(2).run_backup("")])
+        await nodes.admin(lambda client: [client.run_backup("vol"), client.of_group(2).flush_backups()])
         outage.part = f"/log/{behind}/"
         moving = asyncio.create_task(nodes.admin(lambda client: relocation.move(client, "vol", 2, said.append)))
         try:
@@ -367,7 +367,7 @@ async def test_a_group_without_a_backup_is_left_out_only_if_forced(bucket: Bucke
         for group, name in enumerate(("kept", "lost"), 1):
             await nodes.create(name, group, store=bucket.store.url)
         await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
-        await nodes.admin(lambda client: [one.run_backup("") for one in client.each_group().values()])
+        await nodes.admin(lambda client: [one.flush_backups() for one in client.each_group().values()])
     shutil.rmtree(bucket.file("bases/2"))
     with pytest.raises(ClientError, match="Raft group 2 has no backup, so these volumes are lost: lost"):
         await bucket.restore(tmp_path / "data")

@@ -147,7 +147,7 @@ def test_going_back_in_time_breaks_no_listed_backup(home: Path, how: str) -> Non
         cluster.unmount("mnt")
         collect(cluster)
         with cluster.admin() as client:
-            client.run_backup("")
+            client.flush_backups()
         names = [one["name"] for one in told("backup", "list", cluster.url) if one["name"] != "latest"]
         assert names[0] == listed
         for at, name in enumerate(names):
@@ -215,7 +215,7 @@ def test_damage_is_reported_by_a_rehearsal_and_by_a_restore_and_a_new_base_heals
         for name in "ab":
             write(root / name, OLD)
             with cluster.admin() as client:
-                client.run_backup("")
+                client.flush_backups()
         sorted((home / "objects" / "_backups").glob("*/log/1/*/*"))[-2].unlink()
         broken = keelfs("backup", "restore", cluster.store, cluster.url_of("copy"), "--volume", VOLUME, check=False)
         assert (broken.returncode, "has a gap" in broken.stderr, "--until" in broken.stderr) == (1, True, True)

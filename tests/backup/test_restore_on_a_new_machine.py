@@ -16,7 +16,7 @@ def test_a_restore_asks_the_old_cluster_with_the_nodes_certificate_or_says_why_i
     with Cluster(home) as cluster:
         cluster.start()
         with cluster.admin() as client:
-            client.run_backup("")
+            client.flush_backups()
     with closing(open_store(cluster.store)) as store:
         owner = ownership.read(store, VOLUME)
         assert owner is not None

@@ -135,9 +135,9 @@ def chart(home: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRe
 def test_the_job_sets_up_backups_with_a_key_that_is_in_the_secret_first(chart: Chart, monkeypatch: pytest.MonkeyPatch) -> None:
     real = AdminClient.set_backups
 
-    def checked(client: AdminClient, store: str, key: bytes) -> Any:
+    def checked(client: AdminClient, store: str, key: bytes, **options: bool) -> Any:
         assert key.hex() in chart.recovery_secret()[backups.KEY]
-        return real(client, store, key)
+        return real(client, store, key, **options)
 
     monkeypatch.setattr(AdminClient, "set_backups", checked)
     assert "first node of a new cluster" in chart.start()

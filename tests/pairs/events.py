@@ -125,7 +125,7 @@ def restored_cluster(stage: Stage) -> list[Path]:
     with cluster.admin() as client:
         store = client.backup_settings().store
         for group in client.each_group().values():
-            group.run_backup("")
+            group.flush_backups()
     cluster.lose()
     stage.run("backup", "restore", store, "--data", cluster.data())
     cluster.server.start()

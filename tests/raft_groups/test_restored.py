@@ -60,7 +60,7 @@ async def test_a_destroyed_volume_that_is_restored_leaves_its_name_to_the_newer_
         await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
         settings = await cluster.admin(lambda client: client.backup_settings())
         made = await cluster.admin(lambda client: client.run_backup("a"))
-        await cluster.admin(lambda client: client.of_group(old_home).run_backup(""))
+        await cluster.admin(lambda client: client.of_group(old_home).flush_backups())
         latest, earlier = Archive(LocalDir(tmp_path), settings.archive, settings.secret).volumes()
         assert {one.uuid for one in (*latest, *earlier)} == {made.uuid} == {json.loads(new.settings_json)["uuid"]}
         with pytest.raises(ClientError, match="another volume of that name"):

@@ -119,7 +119,7 @@ class ListedBackups:
     def _metadata(self, base: Base, index: int) -> Iterator[str]:
         """The objects of a base, and of its log up to an index."""
         archive, top = self.archive, f"{FOLDER}/{self.archive.id}"
-        yield f"{top}/bases/{base.path}"
+        yield next((one.key for one in archive.store.list(f"{top}/bases/{base.path}")), f"{top}/bases/{base.path}")
         yield from (f"{top}/parts/{base.path}/{number}" for number in range(archive.describe_base(base).parts))
         log = chain(base.at, [one for one in archive.segments(base.group, base) if one.timeline == base.timeline])
         yield from (one.stored.key for one in log if one.after < index)

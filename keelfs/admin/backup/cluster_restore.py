@@ -25,8 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import Replay, Target, bases_for
-from keelfs.admin.backup.source import Source
+from keelfs.admin.backup.replay import FurtherGroups, Replay, Target
+from keelfs.admin.backup.source import Source, last_writer
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.node import group_directory, node_directory
 from keelfs.admin.node.node_directory import explained
@@ -42,7 +42,7 @@ from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import backups, catalog, forks, succession
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.model import Volume
-from keelfs.metaserver.backup.archive import ArchiveDamaged
+from keelfs.metaserver.backup.archiver import keep_end
 from keelfs.metaserver.replica import distances
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.writes import Writes
@@ -105,53 +105,56 @@ class _Data:
 def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     """Raises ClientError and ObjectStoreError."""
     archive, done = source.archive, Restored()
-    groups = [wanted.group] if wanted.group else sorted({FIRST, *[one.group for one in archive.bases()]})
-    if wanted.until_ns and not wanted.group:  # groups that were added later
-        groups = [one for one in groups if one == FIRST or _has_state(source, Target(one, until_ns=wanted.until_ns))]
     if not wanted.force:
-        _require_abandoned(source, groups, wanted.tls)
-    directories = _prepare(wanted, groups)
-    archive.create()  # its record may be lost. And credentials that only read must fail now, not after the replay
+        _require_abandoned(source, wanted)
+    _prepare(wanted)
     with contextlib.ExitStack() as stack:
-        replays, stores = dict[int, Replay](), _Stores(stack)
-        for group, directory in directories.items():
+        replays, directories, stores = dict[int, Replay](), dict[int, Path](), _Stores(stack)
+
+        def rebuild(group: int) -> Replay:
+            directories[group] = directory = _begin_group(wanted.data, group)
+            archive.create()  # its record may be lost. And credentials that only read must fail now, not after the replay
             replays[group] = stack.enter_context(Replay(archive, Target(group, None, wanted.until_ns), directory, progress))
             replays[group].run()
             done.wall_ns[group] = replays[group].wall_ns
+            return replays[group]
+
+        first = rebuild(wanted.group or FIRST)
+        further = FurtherGroups([], [], {}) if wanted.group else first.further_groups()
+        if (losses := further.losses()) and not wanted.force:
+            raise ClientError(f"{losses[0]}. Add --force to restore the others")
+        done.problems += losses
+        for group in further.restored:
+            rebuild(group)
         data = {group: [_data_of(source, one, it, stores) for it in _volumes(one)] for group, one in replays.items()}
         if not wanted.force:
             _require_stopped(wanted, list(replays.values()), [one for some in data.values() for one in some], stores)
         for group, replay in replays.items():
             changes = _changes(source, replay, data[group])
             if group == FIRST and not wanted.group:
-                changes += _missing_groups(wanted, replay, groups, done)
+                changes += _register_groups(wanted, replay, further)
             asyncio.run(_log(directories[group], replay, changes, done))
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
             _claim(wanted, directories[group], replay, data[group], stores, done)
-    for group in sorted(groups, reverse=True):  # the server starts on the first group's directory
+    for group in further.left_out:
+        keep_end(archive, group)
+        done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
+    for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)
         node_directory.finish_restore(directories[group], node)
     return done
 
 
-def _has_state(source: Source, target: Target) -> bool:
-    try:
-        return bool(bases_for(source.archive, target))
-    except ArchiveDamaged:
-        return False
-
-
-def _require_abandoned(source: Source, groups: Sequence[int], tls: ClientTlsFiles | None) -> None:
-    if ending := source.archive.ending():
+def _require_abandoned(source: Source, wanted: Wanted) -> None:
+    archive = source.archive
+    if ending := archive.ending():
         raise ClientError(f"these backups are not the cluster's newest: {ending}. Restore those, or add --force")
-    for group in groups:
-        for base in source.archive.bases(group)[-1:]:
-            with contextlib.suppress(ArchiveDamaged):  # the replay reports it
-                about = source.archive.describe_base(base)
-                if address := store_owner.answering(about.admins, about.cluster_id, tls):
-                    raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
+    for group in [wanted.group] if wanted.group else sorted({one.group for one in archive.bases()}):
+        writer = last_writer(archive, group)
+        if writer is not None and (address := store_owner.answering(writer.admins, writer.cluster_id, wanted.tls)):
+            raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
 
 
 def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_Data], stores: _Stores) -> None:
@@ -173,8 +176,8 @@ def _groups_of(replays: Sequence[Replay]) -> list[int]:
     return [catalog.own_group(one.store) for one in replays]
 
 
-def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
-    """Make the directory of each group an empty one with an identity."""
+def _prepare(wanted: Wanted) -> None:
+    """Refuse a data directory that is in use, and clear what an interrupted restore has left."""
     data = wanted.data
     if wanted.node is not None:
         node_directory.check_settings(data, wanted.node)
@@ -189,12 +192,16 @@ def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
             _require_same_kind(wanted)
         if wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
             (data / node_directory.UNFINISHED_NAME).touch()  # so that the directory counts as empty
-        directories = {group: group_directory.path(data, group) for group in groups}
-        for directory in directories.values():
-            node_directory.begin_restore(directory)
-            for name in ("wal", "changelog"):
-                shutil.rmtree(directory / name, ignore_errors=True)
-    return directories
+
+
+def _begin_group(data: Path, group: int) -> Path:
+    """Make the directory of a group an empty one with an identity."""
+    directory = group_directory.path(data, group)
+    with explained(data):
+        node_directory.begin_restore(directory)
+        for name in ("wal", "changelog"):
+            shutil.rmtree(directory / name, ignore_errors=True)
+    return directory
 
 
 def _require_same_kind(wanted: Wanted) -> None:
@@ -252,27 +259,19 @@ def _changes(source: Source, replay: Replay, data: Sequence[_Data]) -> list[ops.
         changes.append(replace(settings, store=source.url).op())
     for one in data:
         changed = {"store": one.url} if one.is_moved else {}
-        if store_lost(one.volume.settings_json) and _is_own(one):
+        if store_lost(one.volume.settings_json) and _has_its_records(one):
             changed["store_lost"] = ""
         changes += [ops.SetVolume(one.volume.id, json.dumps(changed))] if changed else []
     return changes
 
 
-def _missing_groups(wanted: Wanted, first: Replay, restored: Sequence[int], done: Restored) -> list[ops.Op]:
-    """Make the catalog agree with the restored groups. A group is younger than the first one's backup, or the reverse, if it
-    was added in the last seconds, or if the backups of one group were failing."""
-    known, founder = {one.number: one for one in catalog.groups(first.store)}, node_directory.node_id(wanted.data)
-    changes: list[ops.Op] = []
-    for number in sorted(known.keys() - {*restored}):
-        if lost := [name for name, place in catalog.places(first.store) if place.group == number]:
-            why = f"Raft group {number} has no backup, so these volumes are lost: {', '.join(lost[:20])}"
-            if not wanted.force:
-                raise ClientError(f"{why}. Add --force to restore the others")
-            done.problems.append(why)
-        changes.append(ops.SetGroup(number, (), founder, draining=False))
-    if not known and len(restored) > 1:
+def _register_groups(wanted: Wanted, first: Replay, further: FurtherGroups) -> list[ops.Op]:
+    """Make the catalog agree with the restored groups. Those without a backup begin empty, on this node."""
+    known, founder = {one.number for one in catalog.groups(first.store)}, node_directory.node_id(wanted.data)
+    changes: list[ops.Op] = [ops.SetGroup(number, (), founder, draining=False) for number in further.missing]
+    if not known and further.restored:
         changes += [ops.JoinCatalog(FIRST, ()), ops.SetGroup(FIRST, (), "", draining=False)]
-    return changes + [ops.SetGroup(one, (), "", draining=False) for one in restored if one != FIRST and one not in known]
+    return changes + [ops.SetGroup(one, (), "", draining=False) for one in further.restored if one not in known]
 
 
 async def _log(directory: Path, replay: Replay, changes: Sequence[ops.Op], done: Restored) -> None:
@@ -290,7 +289,7 @@ async def _log(directory: Path, replay: Replay, changes: Sequence[ops.Op], done:
             await replicator.stop()
 
 
-def _is_own(data: _Data) -> bool:
+def _has_its_records(data: _Data) -> bool:
     return bool(data.owners) and all(
         one is not None and one.volume == _settings(data.volume).uuid for one in data.owners.values()
     )
@@ -313,7 +312,7 @@ def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data
         if one.is_moved:
             done.remarks.append(f"volume {name} uses {one.url} now, in place of {_settings(one.volume).store_url}")
         try:
-            for prefix, former in one.owners.items() if _is_own(one) else ():
+            for prefix, former in one.owners.items() if _has_its_records(one) else ():
                 if former is not None and former.archive not in ("", owner.archive):
                     sharing.declare(stores.get(one.url), prefix, former.archive, owner.next_slice - 1)
                     done.problems.append(
@@ -331,5 +330,5 @@ def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data
                 f"{one.url} has no record of volume {name}. Either the volume was destroyed later, and its data is gone, or "
                 "the store is incomplete; check it with `keelfs fsck`"
             )
-        elif not _is_own(one):
+        elif not _has_its_records(one):
             done.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {claim}")

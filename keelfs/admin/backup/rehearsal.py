@@ -1,7 +1,8 @@
 """Rehearses the restore of a Raft group in a temporary directory. It changes nothing in the store.
 
 It rebuilds the latest state, compares it with the live one key by key, and checks it and its objects as fsck does. Of each
-earlier backup, it checks that a base and the log lead to it. Their data is part of the state, as that of snapshots.
+earlier backup, it checks that a base and the log lead to it. Their data is part of the state, as that of snapshots. That of a
+backup without a snapshot, which only a step back in time leaves, is not checked.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
 from keelfs.core import reads
 from keelfs.core.cluster import backups
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.entry import Repair
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
@@ -41,7 +43,8 @@ _NAMED_MAX: Final = 5
 @dataclass(slots=True)
 class Rehearsed:
     """`wall_ns`: the time of day of the last change. `is_damaged`: the latest state cannot be rebuilt. `errors`: what a restore
-    would lack. `warnings`: what was not checked, or may do harm later."""
+    would lack. `warnings`: what was not checked, or may do harm later. `further_groups`: for the first group of a cluster that
+    does not run, the others that a restore brings back."""
 
     group: int
     wall_ns: int = 0
@@ -53,13 +56,14 @@ class Rehearsed:
     is_damaged: bool = False
     errors: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    further_groups: list[int] = field(default_factory=list)
 
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
     """`live`: the client of that group, if the cluster runs. Raises ClientError and ObjectStoreError if there is no result."""
     found, target = Rehearsed(group), Target(group)
     if live is not None:
-        live.run_backup("")
+        live.flush_backups()
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
         Replay(archive, target, Path(directory), progress) as replay,
@@ -77,6 +81,12 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
             found.errors = comparison.errors()
             found.is_damaged = bool(found.errors)
             _check_state(replay.store, live, progress, found)
+            if live is None and group == FIRST:
+                further = replay.further_groups()
+                found.further_groups = further.restored
+                found.errors += further.losses()
+    if live is None and group == FIRST and (ending := archive.ending()):
+        found.warnings.append(f"these backups are not the cluster's newest: {ending}")
     _check_earlier(archive, found)
     return found
 
@@ -86,7 +96,7 @@ def _marks(live: AdminClient) -> list[admin_pb2.DigestReply]:
     found = [live.digest(live.mark_digest().index, _DIGEST_S)]
     while found[-1].end:
         found.append(live.digest(live.mark_digest(found[-1].index, found[-1].end).index, _DIGEST_S))
-    live.run_backup("", whole_log=True)
+    live.flush_backups(whole_log=True)
     return found
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 from typing import Final
 
-from keelfs.admin.backup.source import backups
+from keelfs.admin.backup.source import backups, last_writer
 from keelfs.admin_client import admin
+from keelfs.base.console import second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged
+from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import sharing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
@@ -17,19 +18,25 @@ from keelfs.objects.stores import open_store
 _ASK_S: Final = 3.0
 
 
-def require_unused(archive: Archive) -> None:
-    """Raise ClientError if the archive's cluster answers, and does not say that it has another one."""
-    for base in archive.bases(1)[-1:]:
-        with contextlib.suppress(ArchiveDamaged):
-            addresses = archive.describe_base(base).admins.split(",")
-            try:
-                with admin(addresses, _ASK_S) as client:
-                    is_used = client.backup_settings().archive == archive.id
-            except ClientError as error:
-                is_used = error.exit_code != ExitCode.UNAVAILABLE
-            if is_used:
-                advice = "stop it, or run `keelfs backup setup --off` there"
-                raise ClientError(f"a cluster at {addresses[0]} may still write these backups; {advice}")
+def require_unused(archive: Archive) -> str:
+    """Raise ClientError if the archive's cluster answers, and does not say that it has another one. Returns a warning if
+    nothing shows that it has stopped, or else ""."""
+    if (writer := last_writer(archive, 1)) is None:
+        return ""
+    try:
+        with admin(writer.admins.split(","), _ASK_S) as client:
+            is_used = client.backup_settings().archive == archive.id
+    except ClientError as error:
+        is_used = error.exit_code != ExitCode.UNAVAILABLE
+    if is_used:
+        advice = "stop it, or run `keelfs backup setup --off` there"
+        raise ClientError(f"a cluster at {writer.admins.partition(',')[0]} may still write these backups; {advice}")
+    if archive.ending():
+        return ""
+    return (
+        f"their cluster is not found at {writer.admins}, but has never said that it has left them. It last wrote on "
+        f"{second_text(writer.written_s)}; if it still runs elsewhere, it loses all its backups"
+    )
 
 
 def remove(archive: Archive) -> list[str]:

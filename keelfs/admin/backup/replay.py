@@ -13,12 +13,14 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from keelfs.admin.node.node_directory import explained
 from keelfs.base.console import say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
+from keelfs.core.cluster import catalog
+from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Segment, chain
 from keelfs.metaserver.changelog.block import inflate
@@ -34,6 +36,7 @@ _KEYS: Final = 200_000
 _WAIVED: Final = range(1 << 63)
 #: The precision of a time that a message suggests.
 _TICK_NS: Final = 10**6
+_NAMED_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +46,23 @@ class Target:
     group: int
     backup: Earlier | None = None
     until_ns: int = 0
+
+
+class FurtherGroups(NamedTuple):
+    """Raft groups, by number. `left_out`: they have backups, but are no part of the wanted state. `missing`: they are part of
+    it, but have no backup; with the names of their volumes."""
+
+    restored: list[int]
+    left_out: list[int]
+    missing: dict[int, list[str]]
+
+    def losses(self) -> list[str]:
+        """One sentence for each group whose volumes no restore brings back."""
+        return [
+            f"Raft group {group} has no backup, so these volumes are lost: {', '.join(names[:_NAMED_MAX])}"
+            for group, names in self.missing.items()
+            if names
+        ]
 
 
 def bases_for(archive: Archive, target: Target) -> list[Base]:
@@ -79,6 +99,15 @@ def _base_at(archive: Archive, target: Target, bases: list[Base]) -> Base:
     advice = " or ".join(f"--until '{time_text(one)[:23]}'" for one in nearest)
     why = f"{_no_state(archive, target)} as of {time_text(target.until_ns)[:23]} UTC"
     raise ArchiveDamaged(f"{why}; for the nearest one, use {advice}" if advice else why)
+
+
+def _is_younger(archive: Archive, base: Base, other: Base) -> bool:
+    """Whether the timeline of `base` has begun after that of `other`. False if a record is lost."""
+    try:
+        own, others = (archive.describe_timeline(one.group, one.timeline).created_ns for one in (base, other))
+    except ArchiveDamaged:
+        return False
+    return own >= others
 
 
 def _created_ns(archive: Archive, base: Base) -> float:
@@ -166,6 +195,25 @@ class Replay:
     def _is_at_time(self) -> bool:
         """Whether the state is that of the wanted time, so that it does not matter what follows."""
         return 0 < self._target.until_ns <= self.wall_ns + _TICK_NS
+
+    def further_groups(self) -> FurtherGroups:
+        """For the first Raft group: what a restore of this state makes of the others.
+
+        A group that the catalog lacks was added within the last seconds, or while the first group's backups failed. But if
+        its timeline is older than this one, it belongs to a history that a restore, a recovery or a promotion has left."""
+        archive, known = self._archive, {one.number for one in catalog.groups(self.store)}
+        found = FurtherGroups([], [], {})
+        for group in sorted({one.group for one in archive.bases()} - {FIRST}):
+            try:
+                base = bases_for(archive, Target(group, until_ns=self._target.until_ns))[0]
+            except ArchiveDamaged:  # it has no state of that time
+                found.left_out.append(group)
+            else:
+                is_current = group in known or _is_younger(archive, base, self._base)
+                (found.restored if is_current else found.left_out).append(group)
+        for group in sorted(known - {FIRST, *found.restored}):
+            found.missing[group] = [name for name, place in catalog.places(self.store) if place.group == group]
+        return found
 
     def has_more(self) -> bool:
         """Whether the store has a later state by now."""

@@ -42,6 +42,15 @@ class Backup(NamedTuple):
         return self.about.name or LATEST
 
 
+class Writer(NamedTuple):
+    """The Raft cluster that has written a latest state. `admins`: its admin addresses then, with commas. `written_s`: when, in
+    seconds since the epoch."""
+
+    cluster_id: str
+    admins: str
+    written_s: int
+
+
 def is_store(text: str) -> bool:
     """Whether an argument names an object store, and not a server or a path on a mount."""
     return "://" in text and not text.startswith(SCHEME)
@@ -82,12 +91,11 @@ def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None)
     """What helps to recognize the cluster of an archive."""
     try:
         archive = Archive(store, name, backup_setup.read_key(key_name, key_file))
-        bases = archive.bases(1)
-        if not bases:
+        if (writer := last_writer(archive, 1)) is None:
             return "is empty"
-        about, ending = archive.describe_base(bases[-1]), archive.ending()
+        ending = archive.ending()
         volumes = ", ".join(one.volume for one in archive.describe(archive.volumes()[0][:5]))
-        facts = f"at {about.admins}, last written {second_text(written_s(archive, 1))}, with {volumes or 'no volumes'}"
+        facts = f"at {writer.admins}, last written {second_text(writer.written_s)}, with {volumes or 'no volumes'}"
         return f"{facts}; since then, {ending}" if ending else facts
     except KeyUnusable:
         return f"needs the recovery key {key_name}"
@@ -95,12 +103,18 @@ def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None)
         return str(damage)
 
 
-def written_s(archive: Archive, group: int) -> int:
-    """When the latest state of a Raft group was written, in seconds since the epoch; 0 if there is none."""
-    for base in archive.bases(group)[-1:]:
-        log = chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])
-        return int(log[-1].stored.modified_s) if log else archive.describe_base(base).created_ns // 10**9
-    return 0
+def last_writer(archive: Archive, group: int) -> Writer | None:
+    """Who has written the latest state of a Raft group; None if no base can be read."""
+    for base in reversed(archive.bases(group)):
+        with contextlib.suppress(ArchiveDamaged):  # a replay reports it
+            about = archive.describe_base(base)
+            found = Writer(about.cluster_id, about.admins, about.created_ns // 10**9)
+            for last in chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])[-1:]:
+                found = found._replace(written_s=int(last.stored.modified_s))
+                with contextlib.suppress(ArchiveDamaged):
+                    found = found._replace(admins=next(archive.read_segments([last])).admins)
+            return found
+    return None
 
 
 def backups(archive: Archive, volume: str = "") -> list[Backup]:
@@ -114,10 +128,10 @@ def backups(archive: Archive, volume: str = "") -> list[Backup]:
         }
         latest, earlier = [one for one in latest if one.uuid in uuids], [one for one in earlier if one.uuid in uuids]
     found = _described(archive, [*earlier, *latest])
-    times = {group: written_s(archive, group) for group in {one.group for one in latest}}
+    writers = {group: last_writer(archive, group) for group in {one.group for one in latest}}
     for one in found:
-        if isinstance(one.entry, Latest):
-            one.about.created_s = times[one.entry.group]
+        if isinstance(one.entry, Latest) and (writer := writers[one.entry.group]) is not None:
+            one.about.created_s = writer.written_s
     return sorted(found, key=lambda one: (one.about.volume, one.about.uuid))
 
 

@@ -1,4 +1,4 @@
-"""Lets nodes that have new addresses find each other, and updates the addresses in the stores' ownership records.
+"""Lets nodes that have new addresses find each other.
 
 A node announces its addresses on each connection, and the leader records them. So nodes need help only if neither of two knows
 where the other is. This module asks each node who and where it is, and tells the others. The further Raft groups learn it from
@@ -11,7 +11,6 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from keelfs.admin.node import cluster_view
-from keelfs.admin.stores.store_owner import Effort, claim_at
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.cluster.catalog import FIRST
@@ -59,17 +58,3 @@ def _obstacle(view: ClusterView) -> str:
         if names := [*one.moved, *lost]:
             return f"{where} has not recorded a working address of {', '.join(names)}{silent}"
     return ""
-
-
-def update_records(client: AdminClient) -> list[str]:
-    """Write the present addresses into the ownership records, by which other clusters find out that this one still exists.
-    Returns the failures. Raises ClientError."""
-    failures = []
-    standing = client.mirror_status()
-    for volume in () if standing.mirrors or standing.replaced_by else client.volumes():
-        try:
-            if not volume.destroyed and not volume.loading:
-                claim_at(client, volume, Effort.UPDATE)
-        except ClientError as error:
-            failures.append(f"volume {volume.name}: {error}")
-    return failures

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 
 from keelfs.admin.stores import store_owner
@@ -67,6 +66,31 @@ def save_key(key: bytes, file: Path | None) -> Path:
     return path
 
 
+def change(
+    client: AdminClient, store: str, key: bytes, say: Callable[[str], None], *, unless_set: bool = False
+) -> admin_pb2.BackupSettings:
+    """Set the store and the key of the backups, or turn them off with empty ones. Name the archive in the volumes' ownership
+    records, and say what has become of the former one. Raises ClientError."""
+    before, now = client.backup_settings(), client.set_backups(store, key, unless_set=unless_set)
+    if before.archive not in ("", now.archive) and not now.has_ended_former:
+        say(f"warning: {before.store} does not say that this cluster has left it: it is away, or another cluster writes there")
+    elif before.archive not in ("", now.archive):
+        delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
+        say(f"the former backups get no more changes, and lose their data as it ages. Delete them with: {delete_old}")
+    if now.groups_behind:
+        behind = ", ".join(map(str, now.groups_behind))
+        say(f"warning: these Raft groups do not answer, and follow when they are back: {behind}")
+    try:
+        failures = store_owner.update_records(client)
+    except ClientError as error:
+        failures = [str(error)]
+    if failures and now.archive:
+        more = f", and {len(failures) - 1} more" if failures[1:] else ""
+        why = "a store does not name these backups yet; run `keelfs volume claim URL` where it can be reached"
+        say(f"warning: {why} ({failures[0]}{more})")
+    return now
+
+
 def set_up(
     client: AdminClient, store: str, file: Path | None, say: Callable[[str], None], *, unless_set: bool = False
 ) -> admin_pb2.BackupSettings:
@@ -77,7 +101,7 @@ def set_up(
     key = KeySource(os.fspath(file)).read()[0] if file is not None and is_given else present or new_key()
     path = save_key(key, file)
     try:
-        made = client.set_backups(store, key, unless_set=unless_set)
+        made = change(client, store, key, say, unless_set=unless_set)
     except ClientError as error:
         if error.errno and error.exit_code != ExitCode.UNAVAILABLE and not (is_given or present):
             path.unlink()  # the cluster has refused, and so has never used it
@@ -85,7 +109,6 @@ def set_up(
     if made.secret == key:
         say(f"the cluster's backups go to {made.store}")
         say(f"a restore needs the recovery key {path}; keep a copy of it away from the servers and the store")
-        _record_in_stores(client)
     elif not (is_given or present):  # another command was first
         path.unlink()
     return made
@@ -100,12 +123,3 @@ def set_up_unless_set(client: AdminClient, store: str, say: Callable[[str], None
         say(
             f"warning: this cluster has no backups: {error}. Then run: {command('backup', 'setup', 'SERVER', '--store', store)}"
         )
-
-
-def _record_in_stores(client: AdminClient) -> None:
-    """Name the archive in the volumes' ownership records. Where that fails, the volume's next mount does it."""
-    with suppress(ClientError):
-        for volume in client.volumes():
-            if not volume.destroyed and not volume.loading:
-                with suppress(ClientError):
-                    store_owner.claim_at(client, volume)

@@ -27,7 +27,7 @@ from functools import partial
 from itertools import count, islice
 from typing import Final
 
-from keelfs.admin.stores import mirror_store, store_owner
+from keelfs.admin.stores import backup_setup, mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.admin.stores.store_owner import Sameness
@@ -59,8 +59,8 @@ _BOTH_STAY: Final = "The volume continues to use both stores; 'keelfs fsck' list
 def move(
     client: AdminClient, name: str, url: str, say: Callable[[str], None], *, force: bool = False, settle_s: float = SETTLE_S
 ) -> None:
-    """Make `url` the volume's only store. `force`: begin even if it is a copy that lacks objects. Raises ClientError; calling
-    it again continues."""
+    """Make `url` the volume's only store. `force`: begin even if it is a copy that lacks objects, or would lack those of
+    backups. Raises ClientError; calling it again continues."""
     volume = client.volume(name)
     began_at = store_owner.store_urls(volume)
     if began_at == [url]:
@@ -107,6 +107,8 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
         if not is_present:
             mirror_store.require_none(store)
             _require_free(store, volume, url)
+            if not may_be_known and not force:
+                _require_no_other_history(client, volume.name)
             if not may_be_known:
                 policies.require(url, prefixes, say)
             store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
@@ -159,10 +161,22 @@ def _follow_with_backups(client: AdminClient, old: str, url: str, found: Samenes
         say(f"the cluster's backups still go to {old}. Keep that store, or move them with: {move_them}")
         return
     try:
-        client.set_backups(url, settings.secret)
+        backup_setup.change(client, url, settings.secret, say)
     except ClientError as error:
         raise ClientError(f"the cluster's backups still go to {old}: {error}. Then run: {move_them}") from error
     say(f"the cluster's backups go to {url} now")
+
+
+def _require_no_other_history(client: AdminClient, name: str) -> None:
+    """Refuse while a listed backup needs objects that the metadata do not refer to, because the move would not copy them."""
+    try:
+        if not client.kept_for_backups(name):
+            return
+        why = f"volume {name} has backups from before a restore, a recovery or a promotion, whose data a move does not copy"
+        advice = "Wait until they expire, or delete them with `keelfs backup delete`"
+    except ClientError as error:
+        why, advice = f"it is not known which objects the backups of volume {name} need: {error}", "Mend that"
+    raise ClientError(f"{why}. {advice}. --force moves the volume anyway, and such backups lose their data")
 
 
 def _require_complete(

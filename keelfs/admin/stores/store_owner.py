@@ -129,6 +129,20 @@ def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Eff
         claim(client, volume, store, effort)
 
 
+def update_records(client: AdminClient) -> list[str]:
+    """Write the present addresses and archive into the ownership records. By those, other clusters find out that this one
+    still exists, and which backups need the objects. Returns the failures. Raises ClientError."""
+    failures = []
+    standing = client.mirror_status()
+    for volume in () if standing.mirrors or standing.replaced_by else client.volumes():
+        try:
+            if not volume.destroyed and not volume.loading:
+                claim_at(client, volume, Effort.UPDATE)
+        except ClientError as error:
+            failures.append(f"volume {volume.name}: {error}")
+    return failures
+
+
 def require_unused(client: AdminClient, store: ObjectStore, prefixes: Collection[str], name: str, effort: Effort) -> None:
     """Check that no existing volume owns the objects that the new volume `name` is to own. Raises ClientError,
     ObjectStoreError."""
@@ -270,7 +284,7 @@ def _ask_node(owner: Owner, address: str, store: ObjectStore, tls: ClientTlsFile
             for group, volume in candidates:
                 standing = group.mirror_status()
                 is_owned = (volume.owner or cluster) == owner.cluster and not (standing.mirrors or standing.replaced_by)
-                if is_owned and may_have_data_in(store, volume):
+                if is_owned and not volume.destroyed and may_have_data_in(store, volume):
                     return _LIVES
             is_related = candidates or any(one.members().cluster_id == owner.cluster for one in client.each_group().values())
             return _GONE if is_related else _SILENT
@@ -291,8 +305,4 @@ def _candidates(client: AdminClient, owner: Owner) -> list[tuple[AdminClient, ad
     except ClientError as error:
         if error.errno != errno.ENOENT:
             raise
-    return [(group, volume) for group, volume in found if _is_live(volume, owner.volume)]
-
-
-def _is_live(volume: admin_pb2.Volume, uuid: str) -> bool:
-    return not volume.destroyed and VolumeSettings.parse(volume.settings_json).uuid == uuid
+    return [(group, volume) for group, volume in found if VolumeSettings.parse(volume.settings_json).uuid == owner.volume]

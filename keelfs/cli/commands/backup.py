@@ -22,6 +22,7 @@ from keelfs.cli.command import Group
 from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddresses, settings_given
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
+from keelfs.config.settings import override
 from keelfs.config.target import is_path, volume_of
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
@@ -114,16 +115,14 @@ def setup(
                 say(f"warning: {one.text}")
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
-        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key, say)
+        now = (
+            backup_setup.change(client, "", b"", say)
+            if off
+            else backup_setup.set_up(client, store or before.store, recovery_key, say)
+        )
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
-    if before.archive not in ("", now.archive) and not now.has_ended_former:
-        say(f"warning: {before.store} does not say that this cluster has left it: it is away, or another cluster writes there")
-    elif before.archive not in ("", now.archive):
-        delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
-        say(f"the former backups get no more changes, and lose their data as it ages. Delete them with: {delete_old}")
     if now.groups_behind:
-        fail(f"these Raft groups do not answer, and follow when they are back: {', '.join(map(str, now.groups_behind))}")
         raise typer.Exit(ExitCode.PARTIAL)
 
 
@@ -204,20 +203,22 @@ def verify(
     with _opened(source, admin_at, cluster, recovery_key) as (opened, client, _):
         lives: dict[int, AdminClient | None]
         if client is None:
-            lives = dict.fromkeys([group] if group else sorted({1, *[one.group for one in opened.archive.bases()]}))
+            lives = {group or 1: None}
         elif scheduled:
             os.nice(10)
             lives = {client.status(brief=True).group or 1: client}
         else:
             lives = {group: client.of_group(group)} if group else dict(client.each_group())
-        for number, live in lives.items():
+        while lives:
+            live = lives.pop(number := min(lives))
             results.append(found := rehearse(opened.archive, number, live, silent if scheduled else byte_progress))
+            lives |= {} if group else dict.fromkeys(found.further_groups)
             if live is not None:
                 live.note_rehearsal(
                     opened.archive.id, "; ".join(found.errors), "; ".join(found.warnings), needs_base=found.is_damaged
                 )
             if not as_json and not scheduled:
-                _show_rehearsed(found, f"Raft group {number}: " if len(lives) > 1 else "")
+                _show_rehearsed(found, f"Raft group {number}: " if lives or len(results) > 1 else "")
     if as_json:
         emit_json([asdict(one) for one in results])
     if any(one.errors or one.warnings for one in results):
@@ -258,16 +259,21 @@ def restore(
     """Rebuild a lost cluster from its store, or restore one volume beside the live one. File data stays where it is."""
     from keelfs.admin.backup.source import LATEST, is_store
 
+    of_node = (access.certs, access.advertise_client, access.advertise_admin, access.advertise_peer)
     wrong = {
         "give either the URL of a new volume, or --data for the whole cluster": bool(url) == (data is not None),
         "--backup and --until exclude each other": until and backup != LATEST,
         "--volume and --backup restore one volume; give the URL of the new one": data and (volume or backup != LATEST),
         "--group, --force, --name and --listen belong to --data": url and (group or force or at.name or at.client),
+        "--certs and --advertise-* belong to --data": url and any(of_node),
         "a cluster is restored from a store, such as s3://bucket; name that": data and not is_store(source),
     }
     if why := next((text for text, applies in wrong.items() if applies), ""):
         raise ClientError(why, exit_code=ExitCode.USAGE)
     until_ns = time_ns(until) if until else 0
+    if url:  # there is no new node, so these are the command's own
+        own = {name: getattr(access, name) for name in ("tls_ca", "tls_cert", "tls_key", "insecure")}
+        override({name: value for name, value in own.items() if value})
     with _opened(source, at.admin, cluster, recovery_key) as (opened, _, uuid):
         if data is not None:
             _restore_cluster(opened, data, at, access, group or 0, until_ns, force=force)
@@ -295,6 +301,8 @@ def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url
     from keelfs.cli.commands.loaded_data import tell_detached
 
     name, found = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
+    if ending := source.archive.ending():
+        say(f"warning: these backups are not the cluster's newest: {ending}")
     with asked(url, admin_at) as client:
         done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
     when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
@@ -348,7 +356,8 @@ def delete(
         raise ClientError(why, exit_code=ExitCode.USAGE)
     with _opened(source, admin_at, cluster, recovery_key) as (opened, client, uuid):
         if client is None:
-            removal.require_unused(opened.archive)
+            if doubt := removal.require_unused(opened.archive):
+                say(f"warning: {doubt}")
             if not yes:
                 confirm(f"Delete all backups of cluster {cluster}? It cannot be restored afterwards.")
             for text in removal.remove(opened.archive):

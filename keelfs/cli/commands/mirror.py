@@ -358,9 +358,11 @@ def promote(
 
 def _back_up_here(client: AdminClient, store: str) -> None:
     """Move the backups to the mirror's own store, because the source's may be lost with its site. The recovery key stays."""
+    from keelfs.admin.stores import backup_setup
+
     try:
         if (settings := client.backup_settings()).store:
-            client.set_backups(store, settings.secret)
+            backup_setup.change(client, store, settings.secret, say)
             say(f"its backups go to {store} now, with the same recovery key")
     except ClientError as error:
         say(

@@ -209,7 +209,7 @@ def set_volume(
     data_access: DataAccessOption = None,
     compression: CompressionOption = None,
     store: Annotated[str, typer.Option(help="Move the data to this object store, or give the store's new address.")] = "",
-    force: Annotated[bool, typer.Option("--force", help="With --store: even if it is a copy that lacks blocks.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="With --store: even if files or backups would lack data.")] = False,
     add_source: Annotated[
         list[str] | None,
         typer.Option(

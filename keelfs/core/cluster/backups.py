@@ -97,14 +97,16 @@ def _encode(fields: dict[str, object]) -> bytes:
 
 
 def set_backups(txn: WriteTxn, _ctx: Context, op: SetBackups) -> Result:
-    """Replace the settings. A rehearsal of another archive no longer counts. EINVAL if they are incomplete."""
+    """Replace the settings. A rehearsal with other settings no longer counts: a new address may lead to a copy.
+    EINVAL if they are incomplete."""
     wanted = BackupSettings(op.archive, op.store, op.secret, op.since_s)
     is_complete = ARCHIVE_ID.fullmatch(op.archive) and 0 < len(op.store) <= TEXT_MAX and len(op.secret) == KEY_BYTES
     if not is_complete and wanted != BackupSettings():
         raise FsError(errno.EINVAL, "the settings of backups need an ID, a store and a recovery key")
-    if archive_id(txn) != op.archive and txn.get(keys.REHEARSAL) is not None:
+    value = _encode(asdict(wanted) | {"secret": op.secret.hex()})
+    if txn.get(keys.BACKUPS) != value and txn.get(keys.REHEARSAL) is not None:
         txn.delete(keys.REHEARSAL)
-    txn.put(keys.BACKUPS, _encode(asdict(wanted) | {"secret": op.secret.hex()}))
+    txn.put(keys.BACKUPS, value)
     return Result()
 
 

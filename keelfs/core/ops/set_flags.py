@@ -30,7 +30,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetFlags) -> Result:
     require_owner(inode, op.cred)
     if (op.flags ^ inode.flags) & PRIVILEGED:
         require_root(op.cred, "making a file immutable or append-only, or ending that")
-    if catalog.marks(inode) & ~op.flags & NODUMP:  # no backup contains the inode, so none notes this change
+    if catalog.marks(inode) & ~op.flags & NODUMP:  # no earlier backup contains the inode, so none notes this change
         catalog.note_untracked(txn, inode.volume, ctx.version)
     inode = inode._replace(flags=op.flags | inode.flags & TRASHED, ctime_ns=ctx.ctime_ns(), version=ctx.version)
     directory.store(txn, inode)

@@ -18,7 +18,7 @@ from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import backup_setup
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import command, counted, say, time_text
+from keelfs.base.console import counted, say, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.core.cluster.catalog import FIRST
@@ -83,13 +83,10 @@ async def recovery_key(kubernetes: api.Api, cluster: AdminClient) -> bytes:
 
 def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
     """Make the cluster write its backups to the chart's store, and wait until they are there. Raises ClientError."""
-    before, now = cluster.backup_settings(), cluster.set_backups(values.stores[0], key)
-    if before.archive not in ("", now.archive):
-        delete_old = command("backup", "delete", before.store, "--cluster", before.archive)
-        say(f"the backups have begun anew. The former ones get no more changes; delete them with: {delete_old}")
+    now = backup_setup.change(cluster, values.stores[0], key, say)
     if now.groups_behind:
         raise ClientError(f"these Raft groups do not answer, so their backups are unknown: {list(now.groups_behind)}")
-    cluster.run_backup("")
+    cluster.flush_backups()
     say(f"the cluster's backups go to {now.store}")
     say(f"a restore needs the recovery key {key_id(key)} in the Secret {SECRET}; keep a copy of it outside Kubernetes")
     if values.ticket:
@@ -143,4 +140,5 @@ def restore(found: Found, key_file: Path, data: Path, node: NodeSettings, until_
     lines += [f"Raft group {group} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in done.wall_ns.items()]
     if until_ns:
         lines.append("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
+        lines.append("grants that were revoked after that time are valid again; see `keelfs grant list`")
     return "\n".join([*lines, *done.remarks, *[f"warning: {text}" for text in done.problems]])

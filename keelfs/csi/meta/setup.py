@@ -114,7 +114,6 @@ async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str,
     """The Secret has the recovery key before the cluster learns it. Raises ClientError."""
     await asyncio.to_thread(_make_stores, values.stores[:1], volume)
     await asyncio.to_thread(backups.turn_on, cluster, values, await backups.recovery_key(kubernetes, cluster))
-    await asyncio.to_thread(lambda: store_owner.claim_at(cluster, cluster.volume(volume)))  # the record names the archive
 
 
 def _make_stores(urls: Sequence[str], volume: str) -> None:

@@ -86,13 +86,14 @@ def reconnect(
 ) -> None:
     """Let nodes that have new addresses find each other. No data is lost."""
     from keelfs.admin.node import cluster_view, reconnecting
+    from keelfs.admin.stores import store_owner
 
     addresses, timeout_s = server_admin_addresses(server, admin_at), parse_duration(timeout)
     view = reconnecting.reconnect(addresses, lambda at: admin(at, cluster_view.DEADLINE_S, target=server), timeout_s)
     say(f"the cluster is at {','.join(node.client for node in view.nodes)}; use that in the URLs of mounts")
     failures = [f"node {node.name} was not found: {node.why}" for node in view.nodes if not node.answers]
     with admin(view.leader_first, target=server) as client:
-        failures += [f"a store may still name the old addresses: {one}" for one in reconnecting.update_records(client)]
+        failures += [f"a store may still name the old addresses: {one}" for one in store_owner.update_records(client)]
         for one in client.mirrors():
             say(f"if the mirror at {one.source} has lost its source, run: keelfs mirror follow --source {server} MIRROR")
     if failures:

@@ -1,0 +1,105 @@
+"""What one recovery, move or new address leaves behind must not mislead the next command. The servers are in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from pathlib import Path
+
+import pytest
+
+from keelfs.admin.backup import removal, source
+from keelfs.admin.backup.rehearsal import rehearse
+from keelfs.admin.stores import backup_setup, moving
+from keelfs.admin.volume import relocation
+from keelfs.base.errors import ClientError
+from keelfs.base.forked import silent
+from keelfs.objects import ownership
+from tests.backup.archived import KEY, Bucket, ask, back_up, flush
+from tests.raft_groups.in_process import groups
+from tests.waiting import until
+
+
+async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the_next(bucket: Bucket, tmp_path: Path) -> None:
+    """Its old copy of the volume would replace the present one."""
+    async with groups(tmp_path, 1) as nodes:
+        await nodes.create("vol", 1, store=bucket.store.url)
+        await nodes.admin(lambda client: [client.set_backups(bucket.store.url, KEY), client.run_backup("vol")])
+        then_ns = time.time_ns()
+        await nodes.add_group()
+        await nodes.admin(lambda client: relocation.move(client, "vol", 2, lambda _: None))
+        await nodes.admin(lambda client: client.run_backup("vol"))
+    done = await bucket.restore(tmp_path / "earlier", until_ns=then_ns)
+    assert (list(done.wall_ns), done.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
+    latest, earlier = bucket.archive.volumes()
+    assert ([one.group for one in latest if one.group == 2], [one.group for one in earlier]) == ([], [1, 2, 2])
+    async with bucket.served(tmp_path / "earlier") as site:
+        await bucket.has_all(site)
+    assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []
+    assert list((await bucket.restore(tmp_path / "again")).wall_ns) == [1]
+
+
+async def test_a_rehearsal_without_the_cluster_reports_what_a_restore_would_refuse(bucket: Bucket, tmp_path: Path) -> None:
+    async with groups(tmp_path, 2) as nodes:
+        await nodes.create("lost", 2, store=bucket.store.url)
+        await nodes.admin(lambda client: client.set_backups(bucket.store.url, KEY))
+        await nodes.admin(lambda client: [one.flush_backups() for one in client.each_group().values()])
+        await nodes.admin(lambda client: client.set_backups("", b""))
+    assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == [2]
+    shutil.rmtree(bucket.file("bases/2"))
+    found = await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)
+    assert found.errors == ["Raft group 2 has no backup, so these volumes are lost: lost"]
+    assert found.warnings == ["these backups are not the cluster's newest: its backups were turned off"]
+
+
+async def test_a_volume_does_not_leave_the_store_that_has_the_data_of_a_listed_backup(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        await back_up(site)
+        then_ns = time.time_ns()
+        await bucket.write(await site.peer(), 1)
+        await flush(site)
+    await bucket.restore(tmp_path / "data", until_ns=then_ns)
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+        with pytest.raises(ClientError, match="whose data a move does not copy"):
+            await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
+
+
+async def test_the_backups_name_the_present_addresses_and_their_deletion_says_what_is_unknown(
+    bucket: Bucket, tmp_path: Path
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await flush(site)
+    async with bucket.served(tmp_path / "data") as site:  # on other ports
+        await back_up(site)
+        assert (len(bucket.archive.bases()), getattr(source.last_writer(bucket.archive, 1), "admins", "")) == (1, site.admin)
+        with pytest.raises(ClientError, match="may still write these backups"):
+            await asyncio.to_thread(removal.require_unused, bucket.archive)
+    assert "if it still runs elsewhere" in await asyncio.to_thread(removal.require_unused, bucket.archive)
+
+
+async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path: Path) -> None:
+    """Otherwise a restore advises the former one, and keeps all data for it."""
+    other, said = Bucket(tmp_path / "other"), list[str]()
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: backup_setup.change(client, other.store.url, KEY, said.append))
+    assert getattr(ownership.read(bucket.store, "vol"), "archive", "") == other.archive.id
+    assert [text.partition(",")[0] for text in said] == ["the former backups get no more changes"]
+    assert not (await other.restore(tmp_path / "restored")).problems
+
+
+async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/./objects", KEY))
+        await until(lambda: len(bucket.archive.bases()) == 2, "a new base")
+        assert not bucket.archive.ending(), "it is the same store"
+        await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "", ""))
+        shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*"))
+        copy, before = Bucket(tmp_path / "copy"), bucket.archive.bases()
+        await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
+        assert copy.store.url in bucket.archive.ending()
+        assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
+        await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
+        await copy.has_all(site)
