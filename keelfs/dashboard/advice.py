@@ -25,6 +25,8 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
     """`mirror`: the cluster's own standing as a mirror, if known."""
     verdict = judge(view)
     problems = [*verdict.problems, *filter(None, [None if mirror is None else of_mirror(mirror)])]
+    if not problems and any(one.backups and one.backups.volumes and not one.backups.status.has_state for one in view.groups):
+        return Health("unknown", "The cluster works, but its leader has not confirmed a complete backup yet.", "Wait a minute.")
     if not problems:
         return Health(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
     first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))

@@ -202,10 +202,10 @@ async def backups(visit: Visit) -> Shown:
     view = await visit.ask(questions.HEALTH)
     found = view.every_backup
     if len(found) > VOLUMES_SHOWN:
-        found = tuple(sorted(found, key=lambda one: (not one.error, one.volume)))
+        found = tuple(sorted(found, key=lambda one: (not one.note, one.volume)))
     return {
         "listed": _listed(visit, found, lambda one: one.volume),
-        "silent": [one.group for one in view.groups if not one.nodes],
+        "silent": [one.group for one in view.groups if not one.leader],
     }
 
 

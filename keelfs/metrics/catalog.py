@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 SERVER: Final[Sequence[Group[Server, Any]]] = (
     *(node.NODE, node.DISK, PROCESS),
-    *(leader.LEADER, leader.VOLUMES, leader.MOUNTS, leader.CATALOG, leader.MIRROR),
+    *(leader.LEADER, leader.VOLUMES, leader.REHEARSALS, leader.MOUNTS, leader.CATALOG, leader.MIRROR),
 )
 
 

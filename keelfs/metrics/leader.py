@@ -23,6 +23,7 @@ from keelfs.metaserver.admin import backup_admin
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.mirror import site_loss
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Group, Metric
 
@@ -161,12 +162,18 @@ async def _volumes(server: Server) -> _Figures | None:
     if (state := server.leader_state) is None:
         return None
     figures: _Figures = defaultdict(lambda: defaultdict(list))
-    labels, owns_data = server.resources.totals.labels, state.owns_data()
+    labels, backups, covers = server.resources.totals.labels, _backups(server), _covers(state)
     async for volume in paced([one for one in reads.volumes(server.store) if not one.destroyed]):
         label = labels.get(volume.id, OTHER)
-        for name, value in _figures(server, volume, is_backed_up=owns_data and volume.is_live).items():
+        for name, value in _figures(server, volume).items():
             if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
                 figures[name][label].append(value)
+        if backups is not None and volume.is_live:
+            found = _protection(state, volume, backups, covers)
+            for name, value in found.items():
+                figures[name][label].append(value)
+            for loss in ("servers", "site"):
+                figures["unprotected"][label, loss].append(loss not in found)
         for name, value in (await _of_snapshots(server.store, state, volume.id)).items():
             figures[name][label].append(value)
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
@@ -176,7 +183,7 @@ async def _volumes(server: Server) -> _Figures | None:
     return figures
 
 
-def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str, float]:
+def _figures(server: Server, volume: Volume) -> dict[str, float]:
     found: dict[str, float] = {"quarantined": server.store.get(keys.quarantine(volume.id)) is not None}
     try:
         settings = reads.statfs(server.store, volume.id).settings
@@ -184,13 +191,35 @@ def _figures(server: Server, volume: Volume, *, is_backed_up: bool) -> dict[str,
             found |= {"bytes": usage.used.bytes, "inodes": usage.used.inodes, "trash": usage.trash.bytes}
         if settings.capacity_bytes:
             found["capacity"] = settings.capacity_bytes
-        if is_backed_up and server.leader_state is not None:
-            backup = backup_admin.of_volume(server.leader_state, volume)
-            found["failing"] = bool(backup.error)
-            if backup.last_s:
-                found["backup"] = backup.last_s
     except (FsError, CorruptState, ValueError, TypeError, AttributeError):
         pass  # destroyed meanwhile, or its ledger or settings are damaged
+    return found
+
+
+def _backups(server: Server) -> admin_pb2.BackupStatus | None:
+    """None at a mirror, whose source makes them."""
+    state = server.leader_state
+    return backup_admin.status_of(server.resources, state) if state is not None and state.owns_data() else None
+
+
+def _covers(state: LeaderState) -> Mapping[str, site_loss.Cover]:
+    try:
+        return site_loss.covers(state.mirroring.followed_by.described())
+    except CorruptState:
+        return {}
+
+
+def _protection(
+    state: LeaderState, volume: Volume, backups: admin_pb2.BackupStatus, covers: Mapping[str, site_loss.Cover]
+) -> dict[str, float]:
+    earlier = backup_admin.of_volume(state, volume)
+    found: dict[str, float] = {"failing": bool(backups.error or earlier.error)}
+    if earlier.last_s:
+        found["earlier"] = earlier.last_s
+    if backups.has_state:
+        found["servers"] = backups.lag_ms / 1000
+    if (cover := site_loss.best_cover(covers, volume.name)) is not None:
+        found["site"] = cover.lacks_s
     return found
 
 
@@ -229,9 +258,20 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
             "kind",
         ),
         _of_volume(
-            "keelfs_backup_last_success_timestamp_seconds", "When a volume's metadata was last backed up.", "backup", min
+            "keelfs_volume_unprotected",
+            "1 if nothing is known to protect a volume against this loss.",
+            "unprotected",
+            max,
+            "loss",
         ),
-        _of_volume("keelfs_backup_failing", "1 if the last attempt at a backup failed.", "failing", max),
+        _of_volume("keelfs_volume_server_loss_seconds", "The changes of so many seconds are in no backup yet.", "servers", max),
+        _of_volume(
+            "keelfs_volume_site_loss_seconds", "The changes of so many seconds may be in no mirror's own store.", "site", max
+        ),
+        _of_volume(
+            "keelfs_backup_earlier_timestamp_seconds", "When a volume's newest earlier backup was made.", "earlier", min
+        ),
+        _of_volume("keelfs_backup_failing", "1 if the last attempt to write a volume's backups failed.", "failing", max),
         _of_volume("keelfs_snapshots", "Snapshots of a volume, without those of backups.", "snapshots", sum),
         _of_volume("keelfs_snapshots_kept_bytes", "Old data that snapshots keep. A changed chunk counts in full.", "kept", sum),
         _of_volume("keelfs_snapshots_deleting", "Deleted snapshots whose space is still being freed.", "deleting", sum),
@@ -240,6 +280,34 @@ VOLUMES: Final[Group[Server, _Figures]] = Group(
             "For how long this leader has seen a schedule fail; 0 if none does.",
             "overdue",
             max,
+        ),
+    ),
+)
+
+
+class _Rehearsals(NamedTuple):
+    age_s: float
+    has_failed: bool
+
+
+def _rehearsals(server: Server) -> _Rehearsals | None:
+    if (backups := _backups(server)) is None or not backups.store:
+        return None
+    age_s = server.resources.time.clock_ns() // 10**9 - (backups.rehearsed_s or backups.since_s)
+    return _Rehearsals(max(age_s, 0), bool(backups.rehearsal_error))
+
+
+REHEARSALS: Final[Group[Server, _Rehearsals]] = Group(
+    _rehearsals,
+    (
+        Metric(
+            "keelfs_backup_unrehearsed_seconds",
+            "gauge",
+            "Time since a restore was last rehearsed, or else since the backups were set up.",
+            lambda it: it.age_s,
+        ),
+        Metric(
+            "keelfs_backup_rehearsal_failed", "gauge", "1 if the last rehearsal of a restore failed.", lambda it: it.has_failed
         ),
     ),
 )

@@ -181,18 +181,43 @@ groups:
           summary: "A mount has set files aside that volume {{ $labels.volume }} in cluster {{ $labels.cluster }} refused."
           runbook: docs/operations/runbook/files-set-aside.md
 
-      - alert: KeelFSBackupTooOld
+      # The volumes of a Raft group share their backups, so there is one alert for all. `keelfs status` lists them.
+      - alert: KeelFSNoBackup
         expr: |
-          max by (cluster, group, volume) (
-            last_over_time(keelfs_backup_late[2m]) == 1 or last_over_time(keelfs_backup_failing[2m]) == 1
-          )
+          max by (cluster, group) (last_over_time(keelfs_volume_unprotected{loss="servers"}[2m])) == 1
           unless on (cluster, group) ALERTS{alertname="KeelFSReadOnly", alertstate="firing"}
-          unless on (cluster, volume) ALERTS{alertname=~"KeelFSStoreErrors|KeelFSVolumeQuarantined", alertstate="firing"}
-        for: 30m
+        for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The backup of volume {{ $labels.volume }} in cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} is late or fails."
+          summary: "No backup is known to protect the volumes of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }}."
+          runbook: docs/operations/runbook/no-backup.md
+
+      # A new leader counts the lag from zero. So its limit must stay well below two minutes.
+      - alert: KeelFSBackupTooOld
+        expr: |
+          max by (cluster, group) (
+            (last_over_time(keelfs_volume_server_loss_seconds[2m]) > 60 or last_over_time(keelfs_backup_failing[2m]) == 1)
+            unless on (cluster, volume) ALERTS{alertname=~"KeelFSStoreErrors|KeelFSVolumeQuarantined", alertstate="firing"}
+          )
+          unless on (cluster, group) ALERTS{alertname=~"KeelFSReadOnly|KeelFSNoBackup", alertstate="firing"}
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backups of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} are behind or fail."
           runbook: docs/operations/runbook/backup-too-old.md
+
+      - alert: KeelFSRestoreUnproven
+        expr: |
+          max by (cluster, group) (
+            last_over_time(keelfs_backup_rehearsal_failed[2m]) == 1
+            or last_over_time(keelfs_backup_unrehearsed_seconds[2m]) > 7 * 86400
+          )
+          unless on (cluster, group) ALERTS{alertname=~"KeelFSReadOnly|KeelFSNoBackup|KeelFSBackupTooOld", alertstate="firing"}
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last rehearsal of a restore of cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} has failed, or is a week old."
+          runbook: docs/operations/runbook/restore-unproven.md
 
       - alert: KeelFSSnapshotsOverdue
         expr: |
@@ -281,3 +306,14 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} no longer keeps deleted data for one of its mirrors."
           runbook: docs/operations/runbook/mirror-lapsed.md
+
+      # Measured at the source, so it also fires if this Prometheus does not see the mirror. To have no mirror is no fault.
+      - alert: KeelFSSiteAtRisk
+        expr: |
+          max by (cluster, group) (last_over_time(keelfs_volume_site_loss_seconds[2m])) > 3600
+          unless on (cluster, group) ALERTS{alertname="KeelFSMirrorLapsed", alertstate="firing"}
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "With its site, cluster {{ $labels.cluster }}{{ with $labels.group }} (Raft group {{ . }}){{ end }} would lose the changes of {{ $value | humanizeDuration }}."
+          runbook: docs/operations/runbook/site-at-risk.md

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import time
 import urllib.error
@@ -12,7 +11,7 @@ import pytest
 
 from bench.sessions.reports import latency
 from keelfs.core import entry as ops
-from keelfs.core.cluster import mirror
+from keelfs.core.cluster import claims, mirror
 from keelfs.csi.metrics import PLUGIN
 from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
@@ -33,6 +32,7 @@ from tests.waiting import let_pass, until
 OF_NODES = ("Every process", "Every node")
 OF_LEADERS = (*OF_NODES, "The leader", "The leader's sums of all mounts")
 OF_MIRRORS = "The leader of a mirror"
+COVERS_ALL = claims.Holdings(own_store=True, covers=(claims.ALL,))
 WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "store": {"get": latency(2, 0.3)}}
 
 
@@ -52,8 +52,10 @@ def test_the_document_has_every_metric_and_no_other(groups, headings):
 
 async def test_a_leader_has_every_documented_metric(tmp_path):
     async with secured(tmp_path, sessions_max=1) as site, line(site.admin) as call:
-        volume = await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
-        await site.apply(ops.SetVolume(volume.id, json.dumps({"backup_last_s": 1234, "backup_error": "no store"})))
+        await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
+        await call.ok("Admin.SetBackups", store=f"file://{tmp_path}/backups", secret=bytes(32))
+        await call.ok("Admin.RunBackup", volume="vol")
+        await site.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=COVERS_ALL)
         peer = await site.admin.peer()
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
@@ -71,8 +73,9 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         "keelfs_sessions": [1, 0],
         "keelfs_volume_used_inodes": [2],
         "keelfs_volume_capacity_bytes": [1 << 30],
-        "keelfs_backup_last_success_timestamp_seconds": [1234],
-        "keelfs_backup_failing": [1],
+        "keelfs_volume_unprotected": [0, 0],
+        "keelfs_backup_failing": [0],
+        "keelfs_backup_rehearsal_failed": [0],
         "keelfs_mounts_store_errors_total": [0, 1, 0, 0],
         "keelfs_mounts_store_duration_seconds_sum": [0.6],
         "keelfs_mounts_dirty_bytes": [5],
@@ -88,6 +91,28 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
     assert found("keelfs_log_sync_duration_seconds_count") >= 5
 
 
+async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkeypatch):
+    monkeypatch.setattr(totals, "LABELS_MAX", 1)
+    async with serving(tmp_path / "data") as harness, line(harness) as call:
+        for name in "bc":
+            await harness.make_volume(name)
+        found = await scrape(harness.server)
+        assert found.values("keelfs_volume_unprotected") == [1] * 4
+        assert not [name for name in found.rows() if "_loss_" in name or "rehears" in name]
+
+        settings = await call.ok("Admin.SetBackups", store=f"file://{tmp_path}/backups", secret=bytes(32))
+        await call.ok("Admin.RunBackup", volume="vol")
+        await call.ok("Admin.NoteRehearsal", archive=settings.archive, error="a gap")
+        held = claims.Holdings(own_store=True, covers=("vol", "b"))
+        await harness.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=held)
+        found = await scrape(harness.server)
+        assert found.values("keelfs_volume_unprotected", loss="servers") == [0, 0]
+        assert [found("keelfs_volume_unprotected", loss="site", volume=name) for name in ("vol", "_other")] == [0, 1]
+        assert found("keelfs_volume_site_loss_seconds", volume="vol") > 3600
+        assert found("keelfs_backup_rehearsal_failed") == 1
+        assert found("keelfs_backup_unrehearsed_seconds") < 600
+
+
 async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_path):
     async with sites(tmp_path, "copy") as (source, copy), line(copy) as call:
         assert (await scrape(copy.server))("keelfs_mirror_data_pending_bytes") is None
@@ -97,7 +122,7 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         found = await scrape(copy.server)
         assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
         assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
-        assert found("keelfs_backup_late") is None
+        assert not found.values("keelfs_volume_unprotected")
         follower = copy.server.leader_state.mirroring.follower
         await until(lambda: not follower.heard.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)

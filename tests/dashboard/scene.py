@@ -75,7 +75,7 @@ def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
     keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
     with contextlib.ExitStack() as stack:
         bucket = stack.enter_context(strict_s3())
-        cluster = stack.enter_context(Cluster(home, 3, ("--backup-check", "0"), env=keys))
+        cluster = stack.enter_context(Cluster(home, 3, ("--rehearsal-interval", "0"), env=keys))
         cluster.start("--trash-days", 7, "--capacity", "200GiB")
         cluster.keelfs("format", cluster.url_of("remote"), "--store", f"s3://remote?endpoint=http://127.0.0.1:{bucket.port}")
         fast, slow = cluster.mount("fast"), cluster.mount("slow", url=cluster.url_of("remote"))

@@ -264,7 +264,9 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     tab.open("/volume?volume=test")
     tab.shows("Your role does not show quotas")
     tab.follow("Backups")
-    expect(tab.row("Backups", "test")).to_contain_text("none yet")
+    expect(tab.row("Backups", "test")).to_contain_text(
+        re.compile("backed up.*everything, if the store is there.*never", re.DOTALL)
+    )
     tab.follow("Back up now: test")
     tab.press("Back up now")
     tab.follow("Continue")

@@ -76,7 +76,7 @@ def times_s(served, expected):
 @pytest.mark.skipif(not shutil.which("chromium"), reason="needs chromium")
 def test_no_page_is_slow_in_a_large_cluster(home):
     slowest = host_of(SESSIONS - 1)
-    options = ("--max-sessions", 2 * SESSIONS, "--session-ttl", "300s", "--backup-check", "0")
+    options = ("--max-sessions", 2 * SESSIONS, "--session-ttl", "300s", "--rehearsal-interval", "0")
     with Cluster(home, options=options) as cluster:
         cluster.start("--trash-days", 1)
         asyncio.run(each_file(cluster.url, creation))
@@ -98,7 +98,7 @@ def test_no_page_is_slow_in_a_large_cluster(home):
                     f"/sessions?sort=host&page={SESSIONS // 50}": slowest,
                     f"/sessions?search={slowest}": "1 to 1 of 1",
                     f"/session?id={session}": slowest,
-                    "/backups": "none yet",
+                    "/backups": "no mirror has its data",
                     "/mirrors": "no mirrors",
                     "/changelog": "Older",
                     "/changelog?search=nowhere": "Older",

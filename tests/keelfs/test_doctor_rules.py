@@ -10,7 +10,7 @@ import pytest
 from keelfs.admin.doctor import checks
 from keelfs.admin.doctor import facts as f
 from keelfs.admin.node import cluster_view
-from keelfs.admin.node.cluster_view import VolumeBackup
+from keelfs.admin.node.protection import GroupBackups
 from keelfs.base import descriptor_limit
 from keelfs.client.session.terms import Terms
 from keelfs.core.access.grant import Grant, Role
@@ -19,19 +19,24 @@ from keelfs.fuseclient.kernel.protocol import InitFlag
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port import descriptors
 from keelfs.objects import policies
+from keelfs.protos.admin_pb2 import BackupStatus, VolumeBackup
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.test_docs_operating import documented, section, tables
 
 NOW, DAY, GIB = 1_800_000_000, 86400, 1 << 30
 
 
-def health(*silent: str, leader: str = "n1", backups: tuple[VolumeBackup, ...] = ()) -> f.Health:
+def health(*silent: str, leader: str = "n1", backups: GroupBackups | None = None) -> f.Health:
     cluster = FakeCluster.of("n1", "n2", "n3", leader=leader)
     cluster.silent = cluster.cut = set(silent)
     return f.Health(replace(cluster_view.look([admin_of("n1")], cluster.connect), backups=backups))
 
 
-BACKUP = VolumeBackup("v", 3600, NOW, 10, False, "")
+def backed_up(interval_s: int = 3600, **status: object) -> f.Health:
+    told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
+    return health(backups=GroupBackups(told, (VolumeBackup(volume="v", interval_s=interval_s),), NOW))
+
+
 FUSE = f.Fuse(47, WANTED)
 ALIVE = f.Liveness("/a b", "keel://h/v", 0, 53, 77)
 STATE = f.MountState("1", "1")
@@ -44,7 +49,7 @@ HEALTHY = (
     *(f.Memory(GIB, GIB), f.ClockSync(True), f.Descriptors(7, True, 65536, 100), f.Descriptors(7, False, 1024, 100)),
     *(f.Server(7, ""), f.Space("data", GIB, GIB), f.Fsync(0.001), ALIVE, STATE, replace(STATE, dirty_bytes=1)),
     *(CERTIFICATE, f.KeyFile("k", 0o640), f.Token("a/b", NOW - 800, NOW + 200, NOW), f.Grants("team", (GRANT,), NOW)),
-    *(health(backups=(BACKUP,)), f.Session(Terms()), f.Ports((PORT,)), f.Route("h", 1420, 1, True), f.NodeClock(0.1, 0)),
+    *(backed_up(), f.Session(Terms()), f.Ports((PORT,)), f.Route("h", 1420, 1, True), f.NodeClock(0.1, 0)),
     *(f.NodeClock(70, 69), f.Versions("1", (("n1", "1"),), ("1",)), f.Mirror("h:1", 50), f.Hints(())),
     *(f.Store("write", 0.05), f.StoreClock(0.9, 0.5), f.StorePolicies(()), f.UserMounts(True, "", False, False)),
 )
@@ -99,8 +104,12 @@ CASES = (
     (f.Grants("team", (replace(GRANT, expires_s=NOW),), NOW), "grants", "problem", "(read-write, v/team) expired"),
     (f.Grants("team", (GRANT, replace(GRANT, expires_s=NOW)), NOW), "grants", "warning", "expired"),
     (f.Grants("team", (replace(GRANT, expires_s=NOW + DAY),), NOW), "grants", "warning", "expires"),
-    (health(backups=(BACKUP._replace(error="no keys"),)), "backups", "problem", "no keys"),
-    (health(backups=(BACKUP._replace(interval_s=0),)), "backups", "warning", "--backup-interval"),
+    (backed_up(error="no keys"), "backups", "problem", "no keys"),
+    (backed_up(store="", has_state=False), "backups", "problem", "keelfs backup setup"),
+    (backed_up(rehearsal_error="a gap"), "backups", "problem", "has failed: a gap"),
+    (backed_up(since_s=NOW - 8 * DAY), "backups", "problem", "no restore was rehearsed"),
+    (backed_up(has_state=False), "backups", "warning", "complete backup"),
+    (backed_up(interval_s=0), "backups", "warning", "--backup-interval"),
     (f.Ports((PORT._replace(error="refused"),)), "ports", "problem", "h:1 does not work from here: refused"),
     (f.Ports((PORT, f.Port("peer", "h:3", False, error="refused"))), "ports", "skipped", "peer port h:3"),
     (f.Ports((PORT._replace(round_trip_s=0.08),)), "ports", "warning", "client 80 ms"),

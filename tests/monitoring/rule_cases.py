@@ -129,7 +129,8 @@ BACKUP_FAILS, QUARANTINE = Set("keelfs_backup_failing", 1), Set("keelfs_volume_q
 QUOTA = Set("keelfs_quota_max_usage_ratio", 0.95)
 EXPIRY, SESSION_EXPIRY = "keelfs_certificate_expiry_timestamp_seconds", "keelfs_session_certificate_expiry_timestamp_seconds"
 MIRROR_LAG = Set("keelfs_mirror_lag_seconds", lambda minute: 60 * (minute - max(one for one in (10, 12, 50) if one <= minute)))
-FAULTS = "keelfs_state_page_faults_total"
+FAULTS, UNREHEARSED = "keelfs_state_page_faults_total", "keelfs_backup_unrehearsed_seconds"
+SITE_LOSS = Set("keelfs_volume_site_loss_seconds", 7200)
 
 STORIES: Final = {
     "healthy": Story(),
@@ -263,11 +264,26 @@ STORIES: Final = {
         (counts("keelfs_mounts_set_aside_files_total", 2, 10.5),),
         (Fires("FilesSetAside", 10.5, 70.5, VOLUME, "A mount has set files aside that volume test in cluster @ refused."),),
     ),
-    "backup-late": Story(
-        (Set("keelfs_backup_late", 1, 10, 60),),
-        (Fires("BackupTooOld", 40, 60, VOLUME, "The backup of volume test in cluster @ is late or fails."),),
+    "no-backups": Story(
+        (Set("keelfs_volume_unprotected", 1, of="servers"), BACKUP_FAILS, Set(UNREHEARSED, 8 * DAY_S)),
+        (Fires("NoBackup", 20, summary="No backup is known to protect the volumes of cluster @."),),
     ),
-    "backup-fails": Story((BACKUP_FAILS,), (Fires("BackupTooOld", 40, labels=VOLUME),)),
+    "no-mirror": Story((Set("keelfs_volume_unprotected", 1, of="site"),)),
+    "backup-late": Story(
+        (Set("keelfs_volume_server_loss_seconds", MIRROR_LAG.value),),
+        (Fires("BackupTooOld", 26.5, summary="The backups of cluster @ are behind or fail."),),
+    ),
+    "backup-fails": Story((BACKUP_FAILS,), (Fires("BackupTooOld", 25),)),
+    "rehearsal-fails": Story(
+        (Set("keelfs_backup_rehearsal_failed", 1, 10, 60),),
+        (
+            Fires(
+                "RestoreUnproven", 30, 60, summary="The last rehearsal of a restore of cluster @ has failed, or is a week old."
+            ),
+        ),
+    ),
+    "never-rehearsed": Story((Set(UNREHEARSED, 8 * DAY_S),), (Fires("RestoreUnproven", 30),)),
+    "rehearsed-this-week": Story((Set(UNREHEARSED, 6 * DAY_S),)),
     "backup-fails-once": Story((Set("keelfs_backup_failing", 1, 10, 20),)),
     "schedule-fails": Story(
         (Set("keelfs_snapshot_schedule_overdue_seconds", 60, 10, 60),),
@@ -322,8 +338,11 @@ STORIES: Final = {
         scrape="mirror",
     ),
     "mirror-of-a-sick-source": Story((QUARANTINE, QUOTA), scrape="mirror"),
+    "mirror-is-silent": Story(
+        (SITE_LOSS,), (Fires("SiteAtRisk", 30, summary="With its site, cluster @ would lose the changes of 2h 0m 0s."),)
+    ),
     "mirror-lapsed": Story(
-        (Set("keelfs_mirrors_lapsed", 1),),
+        (Set("keelfs_mirrors_lapsed", 1), SITE_LOSS),
         (Fires("MirrorLapsed", 25, summary="Cluster @ no longer keeps deleted data for one of its mirrors."),),
     ),
 }

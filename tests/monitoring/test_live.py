@@ -105,7 +105,7 @@ def start_mirror(cluster: Cluster, data: Path, address: str, metrics: str) -> Pr
     where = ("--data", data, "--name", "m1", "--listen", address, "--certs", certs)
     cluster.keelfs("cluster", "certs", "node", "m1", "--host", "127.0.0.1", "--dir", certs)
     cluster.keelfs("mirror", "create", "--source", cluster.address, *where, "--store", f"file://{cluster.home}/copies")
-    mirror = Process(["server", "--data", data, "--metrics", metrics, "--backup-check", 0], cluster.home / "m1.log")
+    mirror = Process(["server", "--data", data, "--metrics", metrics, "--rehearsal-interval", 0], cluster.home / "m1.log")
     mirror.start()
     return mirror
 
@@ -118,7 +118,7 @@ def running_site(home: Path) -> Iterator[Site]:
     with contextlib.ExitStack() as stack:
         for name in (*nodes, "m1", "objects", "prometheus"):
             stack.enter_context(small_disk(home / name, DISK_MIB))
-        cluster = stack.enter_context(Cluster(home, 3, ("--backup-check", 0)))
+        cluster = stack.enter_context(Cluster(home, 3, ("--rehearsal-interval", 0)))
         for name in nodes:
             cluster.nodes[name].arguments += ["--metrics", metrics[name]]
         cluster.start("--capacity", "100GiB")
@@ -133,7 +133,7 @@ def running_site(home: Path) -> Iterator[Site]:
         for name in MOUNTS:
             cluster.mount(name, "--metrics", metrics[name])
         write_and_sync(home / "a/first", os.urandom(100_000))
-        cluster.keelfs("volume", "backup", "run", cluster.url)
+        cluster.keelfs("backup", "run", cluster.url)
         prometheus.wait_until_ready()
         try:
             yield site
@@ -190,9 +190,10 @@ def test_the_rules_on_series_of_real_scrapes(home: Path) -> None:
         (home / name).mkdir()
     with Cluster(home / "single", options=("--metrics", address)) as single:
         single.start()
-        scrapes = {"single": scrape(address, "keelfs_volume_used_bytes")}
+        scrapes = {"single": scrape(address, "keelfs_volume_server_loss_seconds")}
     with running_site(home / "site") as site:
         leader = site.cluster.leader()
+        scrape(site.metrics[leader], "keelfs_volume_site_loss_seconds")
         scrapes["leader"] = scrape(site.metrics[leader], 'keelfs_mounts_store_duration_seconds_count{operation="put"')
         scrapes["follower"] = scrape(site.metrics["n2" if leader == "n1" else "n1"], "keelfs_node_is_leader 0")
         scrapes["mirror"] = scrape(site.metrics["m1"], "keelfs_mirror_data_lag_seconds")
@@ -237,6 +238,7 @@ def test_the_store_fails(site: Site) -> None:
         assert errors
         assert site.cluster.store in site.do(page, "Find the cause")
         site.do(page, "Move the volume to another store", STORE=f"file://{home}/spare")
+        site.do(page, "Move the backups too", STORE=f"file://{home}/spare")
         site.recovers(page)
     assert site.fired() == ["KeelFSStoreErrors"]
 
@@ -285,7 +287,10 @@ def test_every_query_of_the_board_has_data(site: Site) -> None:
         ("store-errors", ("Free space in the store",)),
         ("io-errors", ("Find the cause", "Repair the files")),
         ("files-set-aside", ("Find the cause",)),
-        ("backup-too-old", ("Make a backup now",)),
+        ("no-backup", ("Find the cause", "Set up backups")),
+        ("backup-too-old", ("Find the cause", "Use another store", "Make a backup now")),
+        ("restore-unproven", ("Find the cause", "Rehearse now")),
+        ("site-at-risk", ("Find the cause", "Check")),
         ("quota-nearly-full", ("Find the cause", "Raise the limit")),
         ("sessions-refused", ("Find the cause", "Give access", "Allow more sessions")),
         ("certificate-expiring", ("Find the cause", "Renew a certificate")),
@@ -300,6 +305,7 @@ def test_commands_of_other_pages_run(site: Site, name: str, headings: tuple[str,
     if not (cluster.plan.certs / "guest.crt").exists():
         cluster.keelfs("cluster", "certs", "client", "guest", "--dir", cluster.plan.certs)
     more = {"DIRECTORY": "team", "SIZE": "2TiB", "OWNER": "1000", "NAME": "guest", "CERTS": cluster.plan.certs}
+    more["STORE"] = f"file://{cluster.home}/backups-of-{name}"
     if name == "mirror-behind":
         more |= {"SERVER": site.mirror, "SOURCE": cluster.address}
     for heading in headings:

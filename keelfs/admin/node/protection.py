@@ -2,22 +2,29 @@
 
 A volume is protected against the loss of the servers if the store has its latest state. A rehearsal that has failed, or none
 for long, is a problem too, because nobody knows then whether a restore works.
+
+Only a mirror with a store of its own is known to survive the site: KeelFS cannot tell where a store is. To have no mirror is
+no problem. One that is silent or far behind is a warning.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from keelfs.admin.node.problems import Kind, Problem
 from keelfs.base.console import age_text, counted
-from keelfs.protos import admin_pb2
+from keelfs.metaserver.mirror import site_loss
+from keelfs.protos import admin_pb2, changelog_pb2
 
 #: The store normally lacks the last 3 s. A new leader, or a new base after a restore, takes longer.
 LAG_MAX_S: Final = 60
 #: Leaders rehearse every day.
 UNREHEARSED_MAX_S: Final = 7 * 86400
+#: A mirror reports every second, but may need long to copy a burst of file data.
+MIRROR_SILENT_MAX_S: Final = 60
+MIRROR_LACKS_MAX_S: Final = 3600
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +34,20 @@ class GroupBackups:
     status: admin_pb2.BackupStatus
     volumes: tuple[admin_pb2.VolumeBackup, ...]
     now_s: int
+    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()
+
+    @property
+    def unrehearsed_s(self) -> int:
+        """The time since the last rehearsal, or else since the backups were set up."""
+        return self.now_s - (self.status.rehearsed_s or self.status.since_s)
 
 
 @dataclass(frozen=True, slots=True)
 class VolumeProtection:
-    """`server_loss_s`: the changes of so many last seconds would be lost with all servers; None: perhaps all. The ages are in
-    seconds, and None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0: none are made.
-    `error`: what is wrong."""
+    """`server_loss_s`: the backups lack the changes of so many last seconds; None: perhaps all. `site_loss_s`: the same for the
+    best `mirror` that has a store of its own; None: there is none. The ages are in seconds, and None if there was no rehearsal,
+    or no earlier backup. `interval_s`: between earlier backups; 0: none are made. `error`: what is wrong with the backups.
+    `mirror_note`: what is wrong with that mirror, or limits its use."""
 
     volume: str
     store: str
@@ -42,12 +56,25 @@ class VolumeProtection:
     earlier_age_s: int | None
     interval_s: int
     error: str
+    site_loss_s: float | None = None
+    mirror: str = ""
+    mirror_note: str = ""
 
     @property
     def server_loss_text(self) -> str:
-        if self.server_loss_s is None:
-            return "perhaps everything" if self.store else "everything"
-        return f"the last {age_text(max(round(self.server_loss_s), 1))}" if self.server_loss_s else "nothing"
+        if self.server_loss_s is not None:
+            return _loss_text(self.server_loss_s)
+        return "what the mirror lacks" if self.mirror else "perhaps everything" if self.store else "everything"
+
+    @property
+    def site_loss_text(self) -> str:
+        if self.site_loss_s is not None:
+            return _loss_text(self.site_loss_s)
+        return "everything, if the store is there" if self.store else "everything"
+
+    @property
+    def note(self) -> str:
+        return "; ".join(filter(None, (self.error, self.mirror_note)))
 
     @property
     def rehearsed_text(self) -> str:
@@ -60,18 +87,47 @@ class VolumeProtection:
         )
 
 
+def _loss_text(seconds: float) -> str:
+    return f"the last {age_text(max(round(seconds), 1))}" if seconds else "nothing"
+
+
 def of_status(status: admin_pb2.StatusReply) -> GroupBackups | None:
     """None unless the node leads a cluster that owns its data."""
-    return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9) if status.HasField("backup") else None
+    if not status.HasField("backup"):
+        return None
+    return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9, tuple(status.mirrors))
 
 
 def of_volumes(group: GroupBackups) -> Iterator[VolumeProtection]:
-    status = group.status
+    status, error, covers = group.status, _error(group), site_loss.covers(group.mirrors)
     loss_s = status.lag_ms / 1000 if status.has_state else None
-    error = status.error or (status.rehearsal_error and "the last rehearsal has failed")
     for one in group.volumes:
         ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, one.last_s)]
-        yield VolumeProtection(one.volume, status.store, loss_s, ages[0], ages[1], one.interval_s, error or one.error)
+        found = VolumeProtection(one.volume, status.store, loss_s, ages[0], ages[1], one.interval_s, error or one.error)
+        if (cover := site_loss.best_cover(covers, one.volume)) is not None:
+            late = _lateness(cover.mirror)
+            note = f"the mirror {late}" if late else "the mirror cannot be promoted, only dumped" * cover.mirror.in_part
+            found = replace(found, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
+        yield found
+
+
+def _error(group: GroupBackups) -> str:
+    """In a few words, the worst of the `problems` that concern all volumes of a group."""
+    status = group.status
+    found = {
+        status.error: bool(status.error),
+        "no backups are set up": not status.store,
+        "the backups are behind": status.lag_ms // 1000 > LAG_MAX_S,
+        "the last rehearsal has failed": bool(status.rehearsal_error),
+        "a rehearsal is overdue": group.unrehearsed_s > UNREHEARSED_MAX_S,
+    }
+    return next((text for text, applies in found.items() if applies), "")
+
+
+def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
+    if (silent_s := mirror.silent_ms // 1000) > MIRROR_SILENT_MAX_S:
+        return f"has been silent for {'' if mirror.heard else 'at least '}{age_text(silent_s)}"
+    return f"is {age_text(mirror.lag_ms // 1000)} behind" if mirror.lag_ms // 1000 > MIRROR_LACKS_MAX_S else ""
 
 
 def problems(group: GroupBackups) -> Iterator[Problem]:
@@ -99,13 +155,19 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
             text,
             "see the details with `keelfs backup verify`; the leader replaces a damaged latest state",
         )
-    elif status.store and (age_s := group.now_s - (status.rehearsed_s or status.since_s)) > UNREHEARSED_MAX_S:
+    elif status.store and (age_s := group.unrehearsed_s) > UNREHEARSED_MAX_S:
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"
         yield Problem(Kind.REHEARSAL_FAILED, "", f"no restore was rehearsed for {age_text(age_s)}", advice)
 
 
 def warnings(group: GroupBackups) -> tuple[Problem, ...]:
-    if not (text := group.status.rehearsal_warning):
-        return ()
-    advice = "run `keelfs backup verify` where all stores can be reached"
-    return (Problem(Kind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice),)
+    found = []
+    if text := group.status.rehearsal_warning:
+        advice = "run `keelfs backup verify` where all stores can be reached"
+        found.append(Problem(Kind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice))
+    for one in group.mirrors:
+        if one.covers and (late := _lateness(one)):
+            text = f"the mirror {one.cluster[:8]} at {one.source}, which protects against the loss of this site, {late}"
+            advice = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
+            found.append(Problem(Kind.MIRROR_BEHIND, one.site, text, advice))
+    return tuple(found)

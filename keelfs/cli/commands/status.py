@@ -253,12 +253,13 @@ def _show_cas(cas: Sequence[CaUse]) -> None:
 
 
 def _show_backups(volumes: Iterable[VolumeProtection]) -> None:
-    """What each volume would lose with the servers."""
-    rows = [(one.volume, one.server_loss_text, one.rehearsed_text, one.earlier_text, one.error) for one in volumes]
+    """What each volume would lose with the servers, and with the site."""
+    columns = ("volume", "lost with the servers", "lost with the site", "rehearsed", "last earlier backup", "note")
+    rows = [(it.volume, it.server_loss_text, it.site_loss_text, it.rehearsed_text, it.earlier_text, it.note) for it in volumes]
     if len(rows) > _BACKUPS_SHOWN:
         rows.sort(key=lambda row: not row[-1])
     if rows:
-        emit_table("", ("volume", "lost with the servers", "rehearsed", "last earlier backup", "note"), rows[:_BACKUPS_SHOWN])
+        emit_table("", columns, rows[:_BACKUPS_SHOWN])
     if len(rows) > _BACKUPS_SHOWN:
         show(f"and {counted(len(rows) - _BACKUPS_SHOWN, 'more volume', 'more volumes')}; --json lists all")
 

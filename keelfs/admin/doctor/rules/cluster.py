@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import replace
 from typing import Final
@@ -18,6 +19,7 @@ _ROUND_TRIP_MAX_S: Final = 0.02
 _NAMED_MAX: Final = 10
 _MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
 _OFFSET_MAX_S: Final = 2.0
+_OF_BACKUPS: Final = (Kind.BACKUP_MISSING, Kind.REHEARSAL_FAILED)
 
 
 def health(fact: facts.Health) -> Verdicts:
@@ -39,14 +41,25 @@ def health(fact: facts.Health) -> Verdicts:
 
 def backups(fact: facts.Health) -> Verdicts:
     every = fact.view.every_backup
-    troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind is Kind.BACKUP_MISSING]
+    troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind in _OF_BACKUPS]
     for trouble in troubles:
         yield problem(trouble.text, trouble.advice)
-    if off := [one.volume for one in every if not one.interval_s]:
+    if off := [one.volume for one in every if one.store and not one.interval_s]:
         more = f" and {len(off) - _NAMED_MAX} more" if len(off) > _NAMED_MAX else ""
-        yield warning(f"backups are off for {', '.join(off[:_NAMED_MAX])}{more}", "keelfs volume set URL --backup-interval 1h")
-    if every and not troubles and not off:
-        yield ok("no backup is late or has failed")
+        text = f"earlier backups are off for {', '.join(off[:_NAMED_MAX])}{more}, so only the latest state can be restored"
+        yield warning(text, "keelfs volume set URL --backup-interval 1h")
+    if not all(one.leader for one in fact.view.groups):
+        yield skipped("only a leader knows the state of its volumes' backups")
+    elif troubles or not every:
+        return
+    elif any(one.server_loss_s is None for one in every):
+        yield warning("the leader has not found or written a complete backup yet", "run this command again in a minute")
+    else:
+        worst = max(every, key=lambda one: one.server_loss_s or 0)
+        oldest = max(every, key=lambda one: math.inf if one.rehearsal_age_s is None else one.rehearsal_age_s)
+        mirrored = f"{sum(bool(one.mirror) for one in every)} of {counted(len(every), 'volume', 'volumes')}"
+        text = f"lost with the servers: {worst.server_loss_text}; rehearsed: {oldest.rehearsed_text}"
+        yield ok(f"{text}; in a mirror's own store: {mirrored}")
 
 
 def session(fact: facts.Session) -> Verdicts:
