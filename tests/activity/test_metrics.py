@@ -18,6 +18,7 @@ from keelfs.metaserver.activity import totals
 from keelfs.metaserver.activity.tally import Tally
 from keelfs.metrics import catalog, endpoint
 from keelfs.metrics.metric import Group, Metric
+from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
 from keelfs.protos.report_pb2 import Latency
@@ -53,7 +54,7 @@ def test_the_document_has_every_metric_and_no_other(groups, headings):
 async def test_a_leader_has_every_documented_metric(tmp_path):
     async with secured(tmp_path, sessions_max=1) as site, line(site.admin) as call:
         await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
-        await call.ok("Admin.SetBackups", store=f"file://{tmp_path}/backups", secret=bytes(32))
+        await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
         await site.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=COVERS_ALL)
         peer = await site.admin.peer()
@@ -100,7 +101,7 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
         assert found.values("keelfs_volume_unprotected") == [1] * 4
         assert not [name for name in found.rows() if "_loss_" in name or "rehears" in name]
 
-        settings = await call.ok("Admin.SetBackups", store=f"file://{tmp_path}/backups", secret=bytes(32))
+        settings = await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
         await call.ok("Admin.NoteRehearsal", archive=settings.archive, error="a gap")
         held = claims.Holdings(own_store=True, covers=("vol", "b"))

@@ -48,7 +48,7 @@ async def test_a_mirror_that_lacks_a_group_is_a_problem_of_the_source(tmp_path: 
         assert lacking(await view_of(cluster)) == []
         await report(cluster, 1, own_store=True, covers=["*"])
         assert lacking(view := await view_of(cluster)) == [("far", "Raft group 2")]
-        assert "missing or outdated at the mirror far-1" in advice.health(view).sentence
+        assert "missing or outdated at the mirror far-1" in advice.health(view).further[-1]
         with pytest.raises(ClientError, match="a mirror would lose volume a"):  # though both groups have one
             await cluster.admin(lambda client: relocation.move(client, "a", 2, print))
         await report(cluster, 2, announced=True)  # its copy may fail for ever
