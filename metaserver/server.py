@@ -104,6 +104,11 @@ def _explain(error: Exception, config: ServerConfig) -> ServerError:
         case StoreBusy():
             end = f"stop it with: keelfs down {shlex.quote(os.fspath(config.data_dir))}"
             return ServerError(f"a server runs there already: {error}; {end}", ServerExitCode.DATA)
+        case StoreError() | PermissionError() if os.strerror(errno.EACCES) in str(error):
+            why = f"{error.filename or config.data_dir}: {error.strerror}" if isinstance(error, OSError) else error
+            chown = f"chown -R {os.geteuid()} {shlex.quote(os.fspath(config.data_dir))}"
+            advice = f"if root has left files there, run as root: {chown}"
+            return ServerError(f"the data directory cannot be used: {why}; {advice}", ServerExitCode.DATA)
         case StoreError():
             return ServerError(f"the data directory cannot be used: {error}", ServerExitCode.DATA)
         case OSError() if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
@@ -302,7 +307,8 @@ class Server:
                 )
             told = config.advertise_client or self._ready.listen
             if member.client != told:
-                _log.warning("the cluster announces another client address than this node's", sent_to=member.client, own=told)
+                advice = "if `keelfs status` does not show the new one soon, run `keelfs cluster reconnect` with all nodes"
+                _log.warning(f"the cluster knows this node at another address; {advice}", known=member.client, own=told)
 
     def _check_group(self) -> None:
         """Check that the state is that of the configured Raft group, or a new one. Raises ServerError."""
