@@ -114,7 +114,7 @@ def setup(
                 say(f"warning: {one.text}")
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
-        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key)
+        now = client.set_backups("", b"") if off else backup_setup.set_up(client, store or before.store, recovery_key, say)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
     if before.archive not in ("", now.archive) and not now.has_ended_former:
@@ -146,7 +146,7 @@ def run(
                 fail(f"volume {one} is not backed up: {error}")
             else:
                 if not as_json:
-                    say(f"volume {one}: backup {made[-1].name}")
+                    say(f"made backup {made[-1].name} of volume {one}")
     if as_json:
         emit_json([describe(one) for one in made])
     if failed:
@@ -297,7 +297,7 @@ def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url
     with asked(url, admin_at) as client:
         done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
     when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
-    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC, with {what}, and without snapshots")
+    say(f"volume {name} is a copy of {found.about.volume} as of {when} UTC: {what}, no snapshots")
     tell_detached(done.loaded.detached)
     say(f"mount it with: {command('mount', url)} MOUNTPOINT")
 
