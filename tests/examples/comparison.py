@@ -20,7 +20,7 @@ _VARYING: Final = {
     "dated name": r"\b\d{8}[T-]\d{6}(?:Z_|-)[0-9a-f]+",
     "rate": r"\b[\d.]+ (?:[KMG]i)?B/s",
     "duration": r"(?:(?<=\bin )|(?<=^took ))[\d.]+ m?s\b|\b[\d.]+ m?s(?= ago\b)",
-    "changes that the backups lack": r"(?<= )(?:nothing|the last \d+ s)(?= never | <duration> ago )",
+    "changes that the backups lack": r"(?<= )(?:nothing|the last \d+ s)(?= everything, if )",
     "id": r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?:[0-9a-f]{16}){1,4}\b|(?<=KeelFS CA )[0-9a-f]{8}\b",
     "log index": r"(?<=\bindex )\d+",
     "term, index and lag": r"(?:(?<= leader )|(?<= follower )|(?<= learner ))\d+ \d+ \d+",
