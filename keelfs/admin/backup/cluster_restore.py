@@ -36,6 +36,7 @@ from keelfs.base.console import command
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress
+from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, numbers, reads
 from keelfs.core.cluster import backups, catalog, forks, succession
@@ -72,6 +73,12 @@ class Wanted:
     until_ns: int = 0
     force: bool = False
 
+    @property
+    def tls(self) -> ClientTlsFiles | None:
+        """The new node's certificate. The old cluster can be asked with it, on a machine that has no other."""
+        node = self.node
+        return ClientTlsFiles.given(node.tls_ca, node.tls_cert, node.tls_key) if node is not None else None
+
 
 @dataclass(slots=True)
 class Restored:
@@ -102,7 +109,7 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     if wanted.until_ns and not wanted.group:  # groups that were added later
         groups = [one for one in groups if one == FIRST or _has_state(source, Target(one, until_ns=wanted.until_ns))]
     if not wanted.force:
-        _require_abandoned(source, groups)
+        _require_abandoned(source, groups, wanted.tls)
     directories = _prepare(wanted, groups)
     with contextlib.ExitStack() as stack:
         replays, stores = dict[int, Replay](), _Stores(stack)
@@ -118,6 +125,8 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
             if group == FIRST and not wanted.group:
                 changes += _missing_groups(wanted, replay, groups, done)
             asyncio.run(_log(directories[group], replay, changes, done))
+        if not archive.exists():  # its record is lost, and no leader would write here
+            archive.create()
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
@@ -135,14 +144,14 @@ def _has_state(source: Source, target: Target) -> bool:
         return False
 
 
-def _require_abandoned(source: Source, groups: Sequence[int]) -> None:
+def _require_abandoned(source: Source, groups: Sequence[int], tls: ClientTlsFiles | None) -> None:
     if ending := source.archive.ending():
         raise ClientError(f"these backups are not the cluster's newest: {ending}. Restore those, or add --force")
     for group in groups:
         for base in source.archive.bases(group)[-1:]:
             with contextlib.suppress(ArchiveDamaged):  # the replay reports it
                 about = source.archive.describe_base(base)
-                if address := store_owner.answering(about.admins, about.cluster_id):
+                if address := store_owner.answering(about.admins, about.cluster_id, tls):
                     raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
 
 
@@ -157,8 +166,8 @@ def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_
         if owner is not None and owner.cluster not in own and owner.volume == _settings(one.volume).uuid
     }
     for owner, prefix, url in owners.values():
-        if store_owner.may_live(owner, stores.get(url)):
-            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run. {_INSTEAD}")
+        if why := store_owner.why_alive(owner, stores.get(url), wanted.tls):
+            raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({why}). {_INSTEAD}")
 
 
 def _groups_of(replays: Sequence[Replay]) -> list[int]:
@@ -177,7 +186,9 @@ def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
                 raise ClientError(why, exit_code=ExitCode.USAGE)
             node_directory.begin_restore(data)
             shutil.rmtree(data / group_directory.GROUPS, ignore_errors=True)
-        elif wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
+        else:
+            _require_same_kind(wanted)
+        if wanted.group == FIRST and data.is_dir() and set(os.listdir(data)) <= _OF_OTHERS:
             (data / node_directory.UNFINISHED_NAME).touch()  # so that the directory counts as empty
         directories = {group: group_directory.path(data, group) for group in groups}
         for directory in directories.values():
@@ -185,6 +196,16 @@ def _prepare(wanted: Wanted, groups: Sequence[int]) -> dict[int, Path]:
             for name in ("wal", "changelog"):
                 shutil.rmtree(directory / name, ignore_errors=True)
     return directories
+
+
+def _require_same_kind(wanted: Wanted) -> None:
+    """The groups in a data directory are all a node's, or all a single server's."""
+    for group in {FIRST, *group_directory.further(wanted.data)} - {wanted.group}:
+        other = group_directory.path(wanted.data, group)
+        is_whole = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
+        if is_whole and node_directory.is_node(other) != (wanted.node is not None):
+            why = "a single server; leave out" if wanted.node is not None else "a node of a cluster; give its"
+            raise ClientError(f"{wanted.data} belongs to {why} --name and --listen", exit_code=ExitCode.USAGE)
 
 
 class _Stores:

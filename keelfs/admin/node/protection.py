@@ -134,7 +134,10 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     status, lag_s = group.status, group.status.lag_ms // 1000
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
-        advice = "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials"
+        advice = (
+            "the leader keeps trying, and deletes no data meanwhile. Every server needs the store and its credentials "
+            "(under systemd: in /etc/keelfs/meta-NAME.env)"
+        )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         yield Problem(
             Kind.BACKUP_MISSING, "", f"{what if status.has_state else 'the backups lack a current state'}: {why}", advice

@@ -17,6 +17,7 @@ from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.config import own_certificates
+from keelfs.config.settings import settings
 from keelfs.objects.cipher import new_key
 from keelfs.objects.key_source import KeySource, KeyUnusable, key_id
 from keelfs.protos import admin_pb2
@@ -24,7 +25,7 @@ from keelfs.protos import admin_pb2
 
 def usual_file(key_name: str) -> Path:
     """Where this user keeps the recovery key with this ID, unless a command is told otherwise."""
-    return own_certificates.authority().with_name("recovery") / f"{key_name}.key"
+    return Path(settings().recovery_dir or own_certificates.authority().with_name("recovery")) / f"{key_name}.key"
 
 
 def read_key(key_name: str, file: Path | None) -> bytes:
@@ -41,6 +42,11 @@ def read_key(key_name: str, file: Path | None) -> bytes:
     raise KeyUnusable(f"{source} does not have the recovery key {key_name}, which these backups need; give another file")
 
 
+def key_text(key: bytes) -> str:
+    """The contents of a key's file."""
+    return f"# KeelFS recovery key {key_id(key)}\n{key.hex()}\n"
+
+
 def save_key(key: bytes, file: Path | None) -> Path:
     """Write a key durably to `file` or else to its usual place, unless it is there. Returns the file. Raises ClientError."""
     path = file or usual_file(key_id(key))
@@ -50,7 +56,7 @@ def save_key(key: bytes, file: Path | None) -> Path:
             return path
         make_directory(path.absolute().parent)
         with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as opened:
-            opened.write(f"# KeelFS recovery key {key_id(key)}\n{key.hex()}\n")
+            opened.write(key_text(key))
             opened.flush()
             os.fsync(opened.fileno())
         sync_directory(path.absolute().parent)
