@@ -160,6 +160,8 @@ def pages_of(cluster: Groups, home: Path, *paths: str) -> list[str]:
 
 
 async def test_the_dashboard_covers_all_groups(cluster: Groups, tmp_path: Path) -> None:
+    await cluster.admin(lambda client: client.set_backups(f"file://{tmp_path}", bytes(32)))
+    await until(lambda: all(cluster.sites[number].server.leader_state.archiver.timeline for number in (1, 2)))
     paths = ("/", "/nodes", "/volumes", "/sessions", "/sessions?volume=two", "/changelog?volume=two", "/backups", "/mirrors")
     overview, nodes, volumes, sessions, of_two, changes, backups, _ = await asyncio.to_thread(
         pages_of, cluster, tmp_path, *paths
