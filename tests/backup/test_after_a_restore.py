@@ -23,17 +23,17 @@ from tests.waiting import until
 
 async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the_next(bucket: Bucket, tmp_path: Path) -> None:
     """Its old copy of the volume would replace the present one."""
-    async with groups(tmp_path, 1) as nodes:
+    async with groups(tmp_path, 1, spare=1) as nodes:
         await nodes.create("vol", 1, store=bucket.store.url)
         await nodes.admin(lambda client: [client.set_backups(bucket.store.url, KEY), client.run_backup("vol")])
         then_ns = time.time_ns()
-        await nodes.add_group()
+        await nodes.add()
         await nodes.admin(lambda client: relocation.move(client, "vol", 2, lambda _: None))
-        await nodes.admin(lambda client: client.run_backup("vol"))
+        await until(lambda: [one.group for one in bucket.archive.volumes()[0]] == [2], "the volume to be listed there")
     done = await bucket.restore(tmp_path / "earlier", until_ns=then_ns)
     assert (list(done.wall_ns), done.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
     latest, earlier = bucket.archive.volumes()
-    assert ([one.group for one in latest if one.group == 2], [one.group for one in earlier]) == ([], [1, 2, 2])
+    assert ([one.group for one in latest if one.group == 2], [one.group for one in earlier]) == ([], [1, 2])
     async with bucket.served(tmp_path / "earlier") as site:
         await bucket.has_all(site)
     assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []

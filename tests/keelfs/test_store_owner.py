@@ -93,6 +93,7 @@ def denied() -> ClientError:
         ("another", "new", "new"),
         ("unrelated, because the owner has new addresses", "old", "new"),
         ("destroyed", "new", "new"),
+        ("restored while it was being destroyed", "new", "new"),
         ("silent", "old", "new"),
         ("denied", "old", "old"),
     ],
@@ -109,9 +110,11 @@ def test_who_owns_the_objects(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, w
         "another": Cluster("third", url),
         "unrelated, because the owner has new addresses": Cluster("third", url, uuid="u2"),
         "destroyed": Cluster("old", url, uuid="u2"),
+        "restored while it was being destroyed": Cluster("third", url),
         "silent": Cluster("old", url, error=silent()),
         "denied": Cluster("old", url, error=denied()),
     }[what]
+    other.docs.destroyed = what.startswith("restored")
     assert taken(monkeypatch, tmp_path, other, Effort.BY_ITSELF) == by_itself
     assert taken(monkeypatch, tmp_path, other, Effort.ASKED) == asked
     assert taken(monkeypatch, tmp_path, other, Effort.FORCED) == "new"

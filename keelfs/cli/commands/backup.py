@@ -115,11 +115,10 @@ def setup(
                 say(f"warning: {one.text}")
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
-        now = (
-            backup_setup.change(client, "", b"", say)
-            if off
-            else backup_setup.set_up(client, store or before.store, recovery_key, say)
-        )
+        if off:
+            now = backup_setup.change(client, "", b"", say)
+        else:
+            now = backup_setup.set_up(client, store or before.store, recovery_key, say)
     if off:
         say("this cluster makes no more backups: if its servers are lost, all its volumes are lost")
     if now.groups_behind:
