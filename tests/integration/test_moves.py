@@ -311,6 +311,7 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
         move(cluster, 1)
         (cluster.mount("mnt") / "new").write_bytes(data := os.urandom(1 << 20))
         cluster.unmount("mnt")
+        cluster.keelfs("backup", "run", cluster.url)
         cluster.stop()
         shutil.rmtree(cluster.data() / "groups" / "2")
         cluster.keelfs("backup", "restore", cluster.store, "--data", cluster.data(), "--group", 2, "--until", before)

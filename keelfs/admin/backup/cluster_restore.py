@@ -110,7 +110,11 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
             replays[group] = stack.enter_context(Replay(archive, Target(group, None, wanted.until_ns), directory, progress))
             replays[group].run()
             done.wall_ns[group] = replays[group].wall_ns
-        data = {group: [_data_of(source, one, it, stores) for it in _volumes(one)] for group, one in replays.items()}
+        gone = _moved_away(source, wanted.group) if wanted.group else set()
+        data = {
+            group: [_data_of(source, one, it, stores) for it in _volumes(one) if _settings(it).uuid not in gone]
+            for group, one in replays.items()
+        }
         if not wanted.force:
             _require_stopped(wanted, list(replays.values()), [one for some in data.values() for one in some], stores)
         for group, replay in replays.items():
@@ -216,6 +220,12 @@ class _Stores:
 
 def _volumes(replay: Replay) -> Iterator[Volume]:
     return (one for one in reads.volumes(replay.store) if one.is_live and not catalog.is_outdated(replay.store, one.id))
+
+
+def _moved_away(source: Source, group: int) -> set[str]:
+    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not claim them."""
+    latest, _ = source.archive.volumes()
+    return {one.uuid for one in latest} - {one.uuid for one in latest if one.group == group}
 
 
 def _settings(volume: Volume) -> VolumeSettings:
