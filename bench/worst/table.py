@@ -413,7 +413,7 @@ def _back_up(w: Inputs) -> Iterator[None]:
     key = w.leader.plan.directory / "recovery.key"
     yield
     w.leader.keelfs("backup", "setup", w.leader.node.listen, "--store", w.store, "--recovery-key", str(key))
-    made = w.admin.call("Admin.RunBackup", volume=VOLUME)
+    [made] = w.admin.call("Admin.RunBackup", volume=VOLUME)
     w.admin.call("Admin.KeptForBackups", volume=VOLUME)
     w.admin.call("Admin.DeleteBackup", volume=VOLUME, uuid=made.uuid, name=made.name)
 
