@@ -91,8 +91,8 @@ def _wait(client: AdminClient, name: str, status: admin_pb2.MoveStatus, say: Cal
 def _progress(status: admin_pb2.MoveStatus) -> str:
     if status.phase == _ARRIVED:
         return (
-            f"Raft group {status.group} serves the volume; waiting for group {status.other_group} and its mirrors to drop it. "
-            "If this lasts, see `keelfs status` and `keelfs mirror list`"
+            f"Raft group {status.group} serves the volume; waiting for group {status.other_group} to drop it, and for the "
+            "mirrors and backups of both. If this lasts, see `keelfs status` and `keelfs mirror list`"
         )
     copied = f"{status.keys_sent:,} keys copied to Raft group {status.other_group}"
     return f"{copied}; waiting: {status.trouble}" if status.trouble else copied
