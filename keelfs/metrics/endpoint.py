@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, cast
@@ -38,15 +39,19 @@ async def serving(
     address: str, metrics: Sequence[Group[Source, Any]], source: Source, is_ready: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
-    one_at_a_time, next_s = asyncio.Lock(), 0.0
+    one_at_a_time, next_s, text, text_s = asyncio.Lock(), 0.0, b"", -math.inf
 
     async def render() -> bytes:
-        nonlocal next_s
+        nonlocal next_s, text, text_s
+        asked_s = time.monotonic()
         async with one_at_a_time:
+            if text_s > asked_s:  # those that wait share an answer, or scrapes that have timed out would pile up for ever
+                return text
             await asyncio.sleep(max(next_s - time.monotonic(), 0))
             began_s = time.monotonic()
             try:
-                return await exposition.text_of(metrics, source)
+                text, text_s = await exposition.text_of(metrics, source), began_s
+                return text
             finally:
                 ended_s = time.monotonic()
                 next_s = ended_s + min(_PAUSE_FACTOR * (ended_s - began_s), _PAUSE_MAX_S)

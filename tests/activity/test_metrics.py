@@ -192,8 +192,21 @@ async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
         let_pass(0.02, "a slow collector")
 
     async with endpoint.serving("127.0.0.1:0", [Group(look, ())], None) as port:
-        await asyncio.gather(*(asyncio.to_thread(scrape_at, f"127.0.0.1:{port}") for _ in range(2)))
+        for _ in range(2):
+            await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
     assert began_s[1] - began_s[0] > 0.15
+
+
+async def test_scrapes_that_wait_share_an_answer_so_that_abandoned_ones_do_not_pile_up():
+    looks = []
+    async with endpoint.serving("127.0.0.1:0", [Group(looks.append, ())], None) as port:
+        streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(10)]
+        for _, writer in streams:
+            writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")
+        for reader, writer in streams:
+            assert (await reader.read()).startswith(b"HTTP/1.1 200")
+            writer.close()
+    assert len(looks) < 10
 
 
 async def test_the_usage_of_a_volume_is_that_of_df_and_its_trash_is_shown_apart(tmp_path):
