@@ -393,6 +393,8 @@ def read_file(path: Path) -> bytes:
 def load_ca(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     """The CA that signs: the one in ca.crt whose key is ca.key. Raises CertificateError."""
     path, key_path = directory / f"{CA_NAME}.crt", directory / f"{CA_NAME}.key"
+    if not path.exists() and key_path.exists():
+        raise CertificateError(f"{path} is missing beside the CA's key; copy it from any node or client")
     if not path.exists():
         raise CertificateError(f"{path}: there is no CA; make one with: keelfs cluster certs init {directory}")
     if not key_path.exists():

@@ -14,6 +14,7 @@ import pytest
 from keelfs.admin.backup import source
 from keelfs.admin.backup.replay import Replay, Target, bases_for
 from keelfs.admin.stores.backup_setup import save_key
+from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.cli.commands.backup import time_ns
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
@@ -113,6 +114,8 @@ def test_an_archive_is_found_without_its_record(archive: Archive, tmp_path: Path
     assert archives_in(archive.store) == {ONE: key_id(KEY)}
     Archive(archive.store, OTHER, KEY).create()
     assert list(archives_in(archive.store)) == [ONE, OTHER], "a restore would choose the other one without asking"
+    with pytest.raises(ClientError, match=f"(?s)choose one with --cluster.*{ONE}.*{OTHER}"):
+        source.require_choice(archive.store.url, None)
     with source.in_store(archive.store.url, ONE, save_key(KEY, tmp_path / "key")) as found:
         assert listed(found.archive) == listed(archive)
 

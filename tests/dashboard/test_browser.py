@@ -265,7 +265,7 @@ def test_an_operator_sees_no_names_and_makes_a_backup(tab):
     tab.shows("Your role does not show quotas")
     tab.follow("Backups")
     expect(tab.row("Backups", "test")).to_contain_text(
-        re.compile("backed up.*everything, if the store is there.*never", re.DOTALL)
+        re.compile("backed up.*everything, if the store is at the site.*never", re.DOTALL)
     )
     tab.follow("Back up now: test")
     tab.press("Back up now")

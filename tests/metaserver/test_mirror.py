@@ -368,14 +368,15 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         slices = [meta_pb2.NewSlice(slice=one, pos=100 * one, size=100, len=100) for one in (1, 2)]
         await peer.change(commit_slices=meta_pb2.CommitSlices(ino=made, slices=slices))
         await equal(source, copy)
-        new = await arrived(begin.position)
         index = mirror.find(copy.server.store).index
+        new = await arrived(begin.position)
         assert (new.missed, new.slices, new.sizes, new.volumes) == (False, [1, 2], [100, 100], [1, 1])
-        assert new.source_index == index
         assert not (await arrived(new.position)).slices
         assert (await arrived(new.position + 1)).missed
         pieces = [piece async for piece in admin.SlicesInUse(admin_pb2.SlicesInUseRequest(copies=True))]
-        assert [(p.used, p.sizes, p.volumes, p.source_index) for p in pieces] == [([1, 2], [100, 100], [1, 1], index)]
+        assert [(p.used, p.sizes, p.volumes) for p in pieces] == [([1, 2], [100, 100], [1, 1])]
+        # The source logs what the mirror reports, at any time.
+        assert index <= new.source_index <= pieces[0].source_index <= mirror.find(copy.server.store).index
         assert (await copy.peer()).attached.settings_json.count("file:///own") == 1
 
         with pytest.raises(grpc.aio.AioRpcError, match="store was changed"):

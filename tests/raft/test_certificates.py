@@ -151,6 +151,10 @@ def test_hosts_are_names_or_addresses(host: str, tmp_path: Path) -> None:
 def test_a_ca_that_cannot_sign_is_told(tmp_path: Path, made: Path) -> None:
     with pytest.raises(CertificateError, match="there is no CA; make one with: keelfs cluster certs init"):
         make_node(tmp_path, "n1", ["h"])
+    (tmp_path / "ca.key").touch()
+    with pytest.raises(CertificateError, match="missing beside the CA's key; copy it"):
+        make_node(tmp_path, "n1", ["h"])
+    (tmp_path / "ca.key").unlink()
     (tmp_path / "ca.crt").write_bytes((made / "ca.crt").read_bytes())
     (tmp_path / "n2.crt").write_bytes((made / "n2.crt").read_bytes())
     for make in (lambda: make_node(tmp_path, "n1", ["h"]), lambda: renew(tmp_path / "n2.crt")):

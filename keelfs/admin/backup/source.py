@@ -6,10 +6,10 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 from keelfs.admin.stores import backup_setup
-from keelfs.base.console import command, second_text
+from keelfs.base.console import command, counted, second_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import SCHEME
@@ -70,15 +70,25 @@ def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[Source]:
     """The only archive in a store, or that with the ID `cluster`. Raises ClientError, also for errors of the store later."""
     with _opened(url) as store:
         found = archives_in(store)
-        if not found:
-            why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
-            raise ClientError(why, exit_code=ExitCode.NO_VOLUME)
-        if cluster not in found and (cluster or len(found) > 1):
-            lines = [f"  {name}  {summary(store, name, key, key_file)}" for name, key in found.items()]
-            what = f"no backups of cluster {cluster}" if cluster else f"the backups of {len(found)} clusters"
-            raise ClientError("\n".join([f"{url} has {what}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
+        if cluster not in found and (cluster or len(found) != 1):
+            raise _undecided(url, store, found, cluster, key_file)
         name = cluster or next(iter(found))
         yield Source(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
+
+
+def require_choice(url: str, key_file: Path | None) -> NoReturn:
+    """Raise the ClientError that shows the archives in a store, even if there is only one."""
+    with _opened(url) as store:
+        raise _undecided(url, store, archives_in(store), "", key_file)
+
+
+def _undecided(url: str, store: ObjectStore, found: dict[str, str], cluster: str, key_file: Path | None) -> ClientError:
+    if not found:
+        why = f"{url} has no backups; `keelfs status` of a cluster names the store that has them"
+        return ClientError(why, exit_code=ExitCode.NO_VOLUME)
+    lines = [f"  {name}  {summary(store, name, key, key_file)}" for name, key in found.items()]
+    what = f"no backups of cluster {cluster}" if cluster else f"the backups of {counted(len(found), 'cluster', 'clusters')}"
+    return ClientError("\n".join([f"{url} has {what}; choose one with --cluster:", *lines]), exit_code=ExitCode.USAGE)
 
 
 @contextlib.contextmanager

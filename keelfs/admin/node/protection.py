@@ -70,7 +70,7 @@ class VolumeProtection:
     def site_loss_text(self) -> str:
         if self.site_loss_s is not None:
             return _loss_text(self.site_loss_s)
-        return "everything, if the store is there" if self.store else "everything"
+        return "everything, if the store is at the site" if self.store else "everything"
 
     @property
     def note(self) -> str:

@@ -348,8 +348,10 @@ def delete(
 ) -> None:
     """Delete an earlier backup of a volume, or all backups of a cluster that is gone. This frees the data that they keep."""
     from keelfs.admin.backup import removal
-    from keelfs.admin.backup.source import LATEST, chosen, is_store
+    from keelfs.admin.backup.source import LATEST, chosen, is_store, require_choice
 
+    if is_store(source) and not cluster and not name:
+        require_choice(source, recovery_key)
     if bool(cluster) == bool(name) or is_store(source) != bool(cluster) or name == LATEST:
         why = "give a volume and one of its earlier backups, or else a store and --cluster"
         raise ClientError(why, exit_code=ExitCode.USAGE)
@@ -358,7 +360,10 @@ def delete(
             if doubt := removal.require_unused(opened.archive):
                 say(f"warning: {doubt}")
             if not yes:
-                confirm(f"Delete all backups of cluster {cluster}? It cannot be restored afterwards.")
+                since = (
+                    f"Since they were written, {ending}." if (ending := opened.archive.ending()) else "No restore works then."
+                )
+                confirm(f"Delete all backups of cluster {cluster} in {source}? {since}")
             for text in removal.remove(opened.archive):
                 say(text)
             say(f"deleted the backups of cluster {cluster}")
