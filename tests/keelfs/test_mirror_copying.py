@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -414,6 +415,26 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
     assert mirror.worker().once().blocks == 8
     assert mirror.is_whole()
     assert not mirror.reports
+
+
+def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As when the lost site becomes a mirror of the promoted one. Its backups have the changes that the promotion has lost."""
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "DELAY_S", 0.0)
+    ownership.write(mirror.source, "v", ownership.Owner("promoted", "u"))
+    ownership.write(mirror.own, "v", ownership.Owner("lost", "u", host=socket.gethostname(), archive="a" * 16))
+    [volume] = mirror.own_volumes()
+    volume.next_slice, volume.archive = 500, "b" * 16
+    claim(mirror.own.url, "m", [volume], adopt=True)
+    for number in (7, 600):
+        mirror.own.put(object_key("v", number, 0, 10), (b"no file has it",))
+    worker = mirror.worker()
+    worker.once()
+    worker.remove_garbage()
+    assert mirror.kept() == [7]
+    sharing.withdraw(mirror.own, "v", "a" * 16)  # as `keelfs backup delete` does
+    worker.remove_garbage()
+    assert mirror.kept() == []
 
 
 def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.admin.stores import store_owner
 from keelfs.admin.stores.store_owner import Sameness
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import say
+from keelfs.base.console import command, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
@@ -50,8 +50,9 @@ def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: 
                 f"{url} is the store of another mirror ({whose}). If that mirror no longer exists, --adopt uses its objects"
             )
         policies.require(url, {prefix for volume in volumes for prefix in store_owner.owned_prefixes(volume)}, say)
-        if adopt:
-            store_owner.vacate(store, volumes)
+        for archive in sorted(store_owner.vacate(store, volumes)) if adopt else ():
+            delete = command("backup", "delete", "STORE", "--cluster", archive)
+            say(f"{url} keeps the data that the backups of its former owner need, until you delete them with: {delete}")
         store.put(NOTE, (json.dumps({"mirror": mirror}).encode(),))
 
 

@@ -172,14 +172,21 @@ def has_record(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
     return any(is_owner(store, volume, prefix) for prefix in owned_prefixes(volume))
 
 
-def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> None:
-    """Remove the ownership records of these volumes, because the store becomes a mirror's own and holds copies. Raises
-    ClientError when the recorded owner still exists, and ObjectStoreError."""
-    for prefix in {prefix for volume in volumes for prefix in owned_prefixes(volume)}:
+def vacate(store: ObjectStore, volumes: Iterable[admin_pb2.Volume]) -> set[str]:
+    """Remove the ownership records of these volumes, because the store becomes a mirror's own and holds copies. Returns the
+    archives for which objects stay. Raises ClientError when the recorded owner still exists, and ObjectStoreError."""
+    archives = set()
+    for prefix, volume in {prefix: one for one in volumes for prefix in owned_prefixes(one)}.items():
         found = ownership.read(store, prefix)
         if found is not None:
             _require_gone(found, prefix, store, Effort.ASKED)
+            if found.archive:
+                uuid = VolumeSettings.parse(volume.settings_json).uuid
+                source = Owner("", uuid, next_slice=max(volume.next_slice, found.next_slice, 1), archive=volume.archive)
+                _keep_for_backups(store, prefix, found, source, volume)
+                archives |= {found.archive} - {volume.archive}
             store.delete([ownership.record_key(prefix)])
+    return archives
 
 
 def _record(client: AdminClient, volume: admin_pb2.Volume) -> Owner:
