@@ -237,6 +237,20 @@ def test_nobody_waits_at_the_former_address_of_a_store(mirror: Mirror, tmp_path:
     assert mirror.is_whole()
 
 
+def test_an_empty_store_at_the_sources_address_does_not_make_the_mirror_complete(mirror: Mirror, tmp_path: Path) -> None:
+    """The source would say that nothing is lost with its site, and the mirror would agree to its promotion."""
+    worker = mirror.worker(patient=True, sleep=lambda _: setattr(mirror, "name", ""))
+    worker.once()
+    copied = mirror.index
+    mirror.write(1, 10)
+    (tmp_path / "source" / "v").rename(tmp_path / "not mounted")
+    with pytest.raises(ObjectStoreError, match="it is not the source's store"):
+        mirror.worker().once()
+    with pytest.raises(Replacement):  # it waits, until the volume turns out to be destroyed
+        worker.catch_up()
+    assert max(told.data_index for told in mirror.reports) == copied
+
+
 def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     (tmp_path / "source").rename(tmp_path / "gone")

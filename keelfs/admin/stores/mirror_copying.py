@@ -8,7 +8,8 @@ Rules
  - Oldest slices first. Each block is verified before it is stored, and skipped when it is there.
  - When everything that was in use at some index of the source is there, the mirror is told that index.
  - Objects that the source's store lacks or has damaged cannot be copied. They are counted and delay nothing else. If the
-   metadata no longer refer to the slice a moment later, it was removed, and is forgotten.
+   metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A store that has nothing of the
+   volume, such as an empty mountpoint, is not the source's, and counts as failed.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
@@ -326,10 +327,16 @@ class MirrorCopier:
         size = block_size(one.size, index, place.block_bytes)
         key = place.objects.key(one.number, index, size)
         wanted = place.objects.block(key)
-        outcome = self._insist(
-            lambda: copy_block(self._open(place.source), self._open(place.target), key, wanted, self._pace, deep=self._deep)
-        )
-        return BlockOutcome(one, key, size, outcome)
+
+        def copy() -> Outcome:
+            source, prefix = self._open(place.source), place.objects.prefix
+            outcome = copy_block(source, self._open(place.target), key, wanted, self._pace, deep=self._deep)
+            if outcome is Outcome.MISSING and self._store and not _has_volume(source, prefix):
+                why = f"{place.source} has nothing below {prefix}/, so on this machine it is not the source's store"
+                raise ObjectStoreError(why, transient=False)
+            return outcome
+
+        return BlockOutcome(one, key, size, self._insist(copy))
 
     def _insist(self, step: Callable[[], T]) -> T:
         """Run a step; if the worker is patient, repeat it until it succeeds."""
@@ -349,8 +356,11 @@ class MirrorCopier:
             self._sleep(backoff.next())
 
     def _require_same_stores(self) -> None:
-        """Raises Replacement, so that nobody waits for ever at a store's former address."""
-        for volume in self._client.own_volumes():
+        """Raises Replacement, so that nobody waits for ever at a store's former address, or for a volume that is gone."""
+        volumes = self._client.own_volumes()
+        if any(map(self._places.get, self._places.keys() - {one.id for one in volumes if not one.destroyed})):
+            raise Replacement("a volume was destroyed or moved")
+        for volume in volumes:
             place, url = self._places.get(volume.id), VolumeSettings.parse(volume.settings_json).store_url
             if place is not None and url != (place.source if self._store else place.target):
                 raise Replacement(f"the store of volume {volume.name} was changed")
@@ -451,6 +461,11 @@ class MirrorCopier:
         if removed:
             _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
+
+
+def _has_volume(store: ObjectStore, prefix: str) -> bool:
+    """Whether a store has any object of a volume. Its ownership record is the quickest to find."""
+    return any(store.list(f"{prefix}/{sharing.FOLDER}/")) or any(store.list(f"{prefix}/"))
 
 
 def _sources(places: Iterable[Place]) -> dict[str, str]:
