@@ -75,6 +75,11 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             async for batch in self._second_hand(request):
                 yield batch
             return
+        if request.digest and request.after > self._txn.index_applied:
+            await self._current()  # this node may be behind
+            if request.after > self._txn.index_applied:
+                why = f"the reader's record {request.after} is beyond the log of this cluster, which was restored or is another"
+                raise AdminError(errno.EBADMSG, "other-history", why)
         async for piece in self._pieces(request.after, request.digest):
             batch = changelog_pb2.Batch(index_applied=self._txn.index_applied, now_ns=machine.last_time(self._txn))
             if piece is not None:

@@ -41,7 +41,7 @@ class Mirroring:
         self.predecessor: Predecessor | None = None
         if source is not None:
             self.follower = Follower(resources, self._follow_successor)
-            self.reports = Reports(resources, source)
+            self.reports = Reports(resources, source, self.follower)
             self.forwarded_sessions = self._make_forwarded_sessions(source, sessions, self.follower, self.reports)
         elif (turn := succession.predecessor(store)) is not None and turn.own == resources.cluster_id():
             self.predecessor = Predecessor(resources, turn)

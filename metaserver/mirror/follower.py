@@ -89,6 +89,7 @@ class Follower:
         self._turn = turn
         self._leader = ""
         self.heard = Heard()
+        self.has_other_history = False  # than the cluster at the source's addresses, until that sends records again
         self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
         self.replaced: Fence | None = None  # the record that fences the source: every earlier one is here
         self.proposing = asyncio.Lock()  # while it is held, the state does not change
@@ -118,6 +119,7 @@ class Follower:
                 turn = 0
                 continue
             except CallFailed as error:
+                self.has_other_history |= error.reason == "other-history"
                 needs_copy = error.code in _HOPELESS
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
                 advice = f"; {ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
@@ -171,6 +173,7 @@ class Follower:
                 if not isinstance(batch, changelog_pb2.Batch):
                     raise ConnectionError("it has ended the stream")
                 self.heard = Heard(batch.index_applied, batch.now_ns, self._clock(), batch.trouble)
+                self.has_other_history = False
                 if not batch.trouble:
                     self._followed_s = self.heard.at_s
                 if batch.last:

@@ -3,6 +3,8 @@
 Reports go to the source directly, even if the records come through another mirror, which may be further along or gone. If only
 that mirror can be reached, it forwards them.
 
+A mirror of another history, as after a restore of its source, sends none: its index would claim changes that it lacks.
+
 The answer lists the source's nodes. The mirror records a changed list, so it still finds its source after all are replaced.
 """
 
@@ -17,6 +19,7 @@ from keelfs.core.cluster import mirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.mirror import new_source
+from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
@@ -30,7 +33,8 @@ REPORT_S: Final = 1.0
 class Reports:
     """Sends the reports. `run` lasts until cancelled."""
 
-    def __init__(self, resources: ServerResources, mirrors: mirror.Mirror) -> None:
+    def __init__(self, resources: ServerResources, mirrors: mirror.Mirror, follower: Follower) -> None:
+        self._follower = follower
         self._resources = resources
         self._cluster = mirrors.cluster
         self._source = OtherCluster(mirrors.source, resources.config.tls)
@@ -66,7 +70,7 @@ class Reports:
     async def _report(self) -> None:
         txn = self._resources.store
         (index, now_ns), at = mirror.needs(txn), mirror.find(txn)
-        if not index or at is None:
+        if not index or at is None or self._follower.has_other_history:
             return
         request = changelog_pb2.ReportRequest(
             cluster=self._resources.cluster_id(),

@@ -8,6 +8,7 @@ import errno
 import itertools
 import json
 import random
+import shutil
 import socket
 
 import grpc
@@ -22,7 +23,7 @@ from keelfs.core.cluster import forks, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import KeyChange
 from keelfs.core.ops.repair import digest
-from keelfs.metaserver.mirror import follower, promotion
+from keelfs.metaserver.mirror import follower, progress_reports, promotion
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format
 from keelfs.protocol.client_stream import Disconnected
@@ -441,3 +442,21 @@ async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
         await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.heard.trouble)
+
+
+async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
+    """Both would say that the mirror lacks nothing, while it gets none of the new changes."""
+    monkeypatch.setattr(progress_reports, "REPORT_S", 0.01)
+    async with serving(tmp_path / "home"):
+        pass
+    shutil.copytree(tmp_path / "home", tmp_path / "restored")
+    async with serving(tmp_path / "home", volume=False) as lost:
+        peer = await lost.peer()
+        for number in range(30):
+            await peer.create(b"%d" % number)
+        async with serving(tmp_path / "restored", volume=False) as source:
+            copied(lost, tmp_path / "away", address=source.admin)
+            async with serving(tmp_path / "away", volume=False) as copy:
+                await until(lambda: copy.server.leader_state.mirroring.follower.heard.needs_copy)
+                known = source.server.leader_state.mirroring.followed_by
+                await until(lambda: all(one.silent_ms > 300 for one in known.described()))
