@@ -22,7 +22,7 @@ from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.gateway.tree import Tree
 from keelfs.gateway.webdav.changes import always
-from keelfs.objects import ownership
+from keelfs.objects import ownership, sharing
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import activity_pb2, admin_pb2
@@ -103,6 +103,14 @@ async def test_the_right_address_mends_a_move_that_was_begun_with_a_wrong_one(tm
         await set_store(volume, tmp_path / "new")
         assert await stores_of(volume) == ["new"]
         assert len(list((tmp_path / "new").rglob("*_10000"))) == 2
+
+
+async def test_objects_that_a_copy_shares_are_not_called_unused_after_a_move(tmp_path: Path) -> None:
+    async with local_volume(tmp_path) as volume:
+        assert "no longer used" in await set_store(volume, tmp_path / "second")
+        sharing.declare(open_store(f"file://{tmp_path}/second"), "vol", "c0", 9)
+        said = await set_store(volume, tmp_path / "third")
+        assert ("no longer used" in said, "needed by a copy" in said) == (False, True)
 
 
 def test_a_move_waits_for_uploads_that_have_waited_for_the_store() -> None:

@@ -143,7 +143,12 @@ def _finish(
     if found is Sameness.OTHER:
         _withdraw(volume, old)
         prefix = VolumeSettings.parse(volume.settings_json).prefix or name
-        rest = f"{old} keeps its objects; those below {prefix}/ are no longer used"
+        with closing(open_store(old, create=False)) as former:
+            is_shared = sharing.last_shared(former, prefix) > 0
+        use = (
+            "may still be needed by a copy of the volume, or by a lost cluster's backups" if is_shared else "are no longer used"
+        )
+        rest = f"{old} keeps its objects; those below {prefix}/ {use}"
     elif found is Sameness.SAME:
         rest = f"{old} is the same store under another address"
     else:
