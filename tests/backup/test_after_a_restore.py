@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import time
 from pathlib import Path
 
 import pytest
 
-from keelfs.admin.backup import removal, source
+from keelfs.admin.backup import removal, source, volume_restore
 from keelfs.admin.backup.rehearsal import rehearse
-from keelfs.admin.stores import backup_setup, moving
+from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.objects import ownership
 from tests.backup.archived import KEY, Bucket, ask, back_up, flush
+from tests.metaserver.stream_peer import Harness, serving
 from tests.raft_groups.in_process import groups
 from tests.waiting import until
 
@@ -103,3 +105,31 @@ async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is
         assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
         await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
         await copy.has_all(site)
+
+
+async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
+    """Restore a backup of the volume as a copy, and return the name of the store in which that looks for its data."""
+    opened = source.Source(bucket.archive, bucket.store.url)
+    chosen = source.chosen(opened, "vol", backup)
+    done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "copy", silent))
+    return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]
+
+
+async def test_a_copy_from_a_former_archive_reads_the_former_store(bucket: Bucket, tmp_path: Path) -> None:
+    """As after the promotion of a mirror with its own store, which lacks the data of the lost changes."""
+    own = Bucket(tmp_path / "own")
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        await ask(site, lambda client: client.set_backups(own.store.url, KEY))
+        await ask(site, lambda client: client.set_volume("vol", json.dumps({"store": own.store.url})))
+        assert await store_of_copy(site, bucket, "latest") == bucket.path.name
+
+
+async def test_another_cluster_finds_the_data_of_an_earlier_backup_after_a_move(bucket: Bucket, tmp_path: Path) -> None:
+    async with bucket.served(tmp_path / "lost") as site:
+        name, before = await back_up(site), bucket.archive.volumes()[0]
+        await ask(site, lambda client: moving.move(client, "vol", f"file://{tmp_path}/new", print, settle_s=0))
+        await until(lambda: set(before).isdisjoint(bucket.archive.volumes()[0]), "the new store to be listed")
+    shutil.rmtree(bucket.path / "vol")  # as the move has allowed
+    async with serving(tmp_path / "other", volume=False) as site:
+        assert await store_of_copy(site, bucket, name) == "new"

@@ -7,13 +7,16 @@ import errno
 import hashlib
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from keelfs.admin.backup.replay import Replay, Target
 from keelfs.admin.backup.source import Backup, Source
+from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import Loaded
+from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
@@ -24,11 +27,13 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope, marks
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.backup.archive import Earlier
+from keelfs.metaserver.backup.archive import Earlier, Latest
 from keelfs.metaserver.replica import tree_dump
-from keelfs.objects import ownership
+from keelfs.objects import ownership, sharing
+from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.stores import open_store
 from keelfs.objects.volume_settings import VolumeSettings
-from keelfs.protos import dump_frames
+from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
 
 
@@ -69,7 +74,7 @@ def restore(source: Source, backup: Backup, until_ns: int, client: AdminClient, 
                         yield Frame(dump_frames.BATCH, message)
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
-                store = _live_store(client, backup) or moved_store(source, state, volume)
+                store = _store_with_data(source, backup, state, volume, client)
                 return Restored(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns)
         except (CorruptState, FsError) as error:
             why = f"the volume was damaged when this backup was made ({error})"
@@ -86,15 +91,32 @@ def moved_store(source: Source, txn: ReadTxn, volume: Volume) -> str:
     return source.url if owner is not None and owner.volume == settings.uuid else ""
 
 
-def _live_store(client: AdminClient, backup: Backup) -> str:
-    """Where the volume has its data now, if it is in the client's cluster. It may have moved since the backup."""
+def _store_with_data(source: Source, backup: Backup, txn: ReadTxn, volume: Volume, client: AdminClient) -> str:
+    """The store that has a backup's data. The volume may have moved since, or got a mirror's store. But such a store has only
+    the data of its own cluster's history, and not that of changes which a promotion or a restore has lost."""
+    present = ""
+    if (live := _live(client, backup)) is not None:
+        present = store_owner.store_urls(live)[-1]
+        if live.archive == source.archive.id and not backup.about.ends_timeline:
+            return present
+    settings = VolumeSettings.parse(volume.settings_json)
+    then = moved_store(source, txn, volume) or settings.store_url
+    with suppress(ObjectStoreError), closing(open_store(then, create=False)) as store:
+        if any(store.list(f"{settings.objects(volume.name).prefix}/{sharing.FOLDER}/")):
+            return then
+    latest = [one.about.store for one in backups_of(source.archive, settings.uuid) if isinstance(one.entry, Latest)]
+    return present or next(iter(latest), then)
+
+
+def _live(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:
+    """The volume of a backup, if it is in the client's cluster."""
     try:
-        settings = VolumeSettings.parse(client.volume(backup.about.volume).settings_json)
+        found = client.volume(backup.about.volume)
     except ClientError as error:
         if error.errno != errno.ENOENT:
             raise
-        return ""
-    return (settings.previous_store or settings.store_url) if settings.uuid == backup.about.uuid else ""
+        return None
+    return found if VolumeSettings.parse(found.settings_json).uuid == backup.about.uuid else None
 
 
 def _require_free(client: AdminClient, name: str) -> None:
