@@ -91,6 +91,8 @@ def _hide_in_status(reply: admin_pb2.StatusReply) -> None:
         quarantine.reason = _HIDDEN
     if reply.backup.rehearsal_error:
         reply.backup.rehearsal_error = _HIDDEN
+    if reply.backup.rehearsal_warning:  # it may name an imported object, and so a file
+        reply.backup.rehearsal_warning = _HIDDEN
 
 
 def _hide_in_volumes(*volumes: admin_pb2.Volume) -> None:

@@ -10,7 +10,7 @@ import pytest
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.admin import call_rules, gate
 from keelfs.protos import meta_pb2
-from keelfs.protos.admin_pb2 import Quota
+from keelfs.protos.admin_pb2 import Quota, StatusReply
 from tests.access.admin_calls import METHODS, SERVICES, Failure, is_denied, line, outcome_of
 from tests.access.granted import secured
 from tests.waiting import until
@@ -159,6 +159,12 @@ async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site
         assert is_denied(await call("Admin.ListGrants", name="mount"))
         for changes in ({"backup_count": 1, "store": "file:///mine"}, {"slices_min": 1}, []):
             assert is_denied(await call("Admin.SetVolume", name="vol", settings_json=json.dumps(changes)))
+
+
+def test_an_operator_sees_no_file_names_in_the_result_of_a_rehearsal():
+    reply = StatusReply(backup={"rehearsal_error": "of /secret", "rehearsal_warning": "cannot read imported/secret"})
+    call_rules.RULES["Admin.Status"].hide(reply)
+    assert "secret" not in str(reply)
 
 
 async def test_revocation_ends_a_stream_and_says_why(site, monkeypatch):
