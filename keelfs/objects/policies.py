@@ -64,14 +64,15 @@ def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s:
     return _findings(url, keys, prefixes, limit_s, writes=False)
 
 
-def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = ()) -> None:
+def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = (), *, unknown: bool = True) -> None:
     """As `check`, for a store that is about to get objects: if the rules are unknown, it uploads probes below `prefixes`. Says
-    the warnings. Raises ClientError for a fatal finding."""
+    the warnings, and with `unknown` also what it could not check. Raises ClientError for a fatal finding."""
     found = _findings(url, keys, prefixes, LIMIT_S, writes=True)
     if fatal := [one.text for one in found if one.is_fatal]:
         raise ClientError("\n".join(fatal))
     for one in found:
-        say(f"warning: {one.text}")
+        if unknown or not one.is_unknown:
+            say(f"warning: {one.text}")
 
 
 def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[Finding]:

@@ -18,6 +18,7 @@ from keelfs.admin.stores import mirror_store
 from keelfs.admin.stores.moving import move
 from keelfs.admin.volume.formatting import check_store
 from keelfs.base.errors import ClientError
+from keelfs.cli.commands import backup
 from keelfs.objects import policies
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
@@ -142,6 +143,18 @@ def test_keys_that_may_not_read_the_policies_still_learn_of_an_expiry(fake: Fake
     with pytest.raises(ClientError, match=r"a lifecycle rule will delete .*tidy"):
         check_store(url, "main")
     assert [(one.is_fatal, one.is_unknown) for one in policies.check(url)] == [(True, False), (False, True)]
+
+
+def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: FakeStore) -> None:
+    def fault(call: Call) -> None:
+        if call.path.endswith("=") and "list-type" not in call.path:
+            call.refuse(403, "AccessDenied")
+        elif call.key.startswith("_backups/") and call.command == "PUT":
+            call.reply(200, headers={"x-amz-expiration": EXPIRY})
+
+    fake.fault = fault
+    with mock.patch.object(backup, "asked"), pytest.raises(ClientError, match="a lifecycle rule will delete"):
+        backup.setup(store=f"s3://bucket?endpoint={fake.endpoint}")
 
 
 def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:

@@ -108,11 +108,7 @@ def setup(
             raise ClientError("this cluster makes no backups; give their store with --store", exit_code=ExitCode.USAGE)
         if store:
             require_no_mount(store)
-            findings = [one for one in policies.check(store) if not one.is_unknown]
-            if fatal := [one.text for one in findings if one.is_fatal]:
-                raise ClientError("\n".join(fatal))
-            for one in findings:
-                say(f"warning: {one.text}")
+            policies.require(store, (), say, unknown=False)
             with contextlib.suppress(ClientError), store_errors():  # only the servers need its credentials
                 make_store(store)
         if off:
