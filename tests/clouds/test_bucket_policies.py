@@ -159,6 +159,7 @@ def test_backups_do_not_go_to_an_empty_bucket_that_announces_an_expiry(fake: Fak
 
 def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore, tmp_path: Path) -> None:
     url, client = configure(fake, rule(EXPIRES)), mock.Mock()
+    client.kept_for_backups.return_value = 0
     client.volume.return_value = admin_pb2.Volume(name="main", settings_json=json.dumps({"store": f"file://{tmp_path}"}))
     with pytest.raises(ClientError, match="lifecycle rule"):
         mirror_store.claim(url, "m", [], adopt=False)
