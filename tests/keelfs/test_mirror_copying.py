@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -236,6 +237,20 @@ def test_nobody_waits_at_the_former_address_of_a_store(mirror: Mirror, tmp_path:
     assert mirror.is_whole()
 
 
+def test_an_empty_store_at_the_sources_address_does_not_make_the_mirror_complete(mirror: Mirror, tmp_path: Path) -> None:
+    """The source would say that nothing is lost with its site, and the mirror would agree to its promotion."""
+    worker = mirror.worker(patient=True, sleep=lambda _: setattr(mirror, "name", ""))
+    worker.once()
+    copied = mirror.index
+    mirror.write(1, 10)
+    (tmp_path / "source" / "v").rename(tmp_path / "not mounted")
+    with pytest.raises(ObjectStoreError, match="it is not the source's store"):
+        mirror.worker().once()
+    with pytest.raises(Replacement):  # it waits, until the volume turns out to be destroyed
+        worker.catch_up()
+    assert max(told.data_index for told in mirror.reports) == copied
+
+
 def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> None:
     mirror.write(1, 10)
     (tmp_path / "source").rename(tmp_path / "gone")
@@ -414,6 +429,26 @@ def test_a_promoted_mirror_gets_the_rest_from_the_old_store(mirror: Mirror, monk
     assert mirror.worker().once().blocks == 8
     assert mirror.is_whole()
     assert not mirror.reports
+
+
+def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As when the lost site becomes a mirror of the promoted one. Its backups have the changes that the promotion has lost."""
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "DELAY_S", 0.0)
+    ownership.write(mirror.source, "v", ownership.Owner("promoted", "u"))
+    ownership.write(mirror.own, "v", ownership.Owner("lost", "u", host=socket.gethostname(), archive="a" * 16))
+    [volume] = mirror.own_volumes()
+    volume.next_slice, volume.archive = 500, "b" * 16
+    claim(mirror.own.url, "m", [volume], adopt=True)
+    for number in (7, 600):
+        mirror.own.put(object_key("v", number, 0, 10), (b"no file has it",))
+    worker = mirror.worker()
+    worker.once()
+    worker.remove_garbage()
+    assert mirror.kept() == [7]
+    sharing.withdraw(mirror.own, "v", "a" * 16)  # as `keelfs backup delete` does
+    worker.remove_garbage()
+    assert mirror.kept() == []
 
 
 def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
