@@ -32,6 +32,7 @@ LIMIT_S: Final = 30.0
 _SHARED: Final = ("_backups/", "keelfs-mirror")
 _OF_KEELFS: Final = re.compile(r"_backups/|[^/]+/(chunks/\d+/\d+/\d+_\d+_\d+|shared/owner)$")
 _ONLINE: Final = frozenset({"STANDARD", "STANDARD_IA", "ONEZONE_IA", "INTELLIGENT_TIERING", "GLACIER_IR"})
+_OF_CALLER: Final = ("aws:source", "aws:principal", "aws:userid", "aws:vpc", "s3:dataaccesspoint")
 _EVERYBODY: Final = ("/global/AllUsers", "/global/AuthenticatedUsers")
 _LISTED_MAX: Final = 1000  # one page
 _SAMPLES_MAX: Final = 4
@@ -247,9 +248,9 @@ class _Survey:
                 yield Finding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
 
     def _is_public(self, statement: _Json) -> bool:
-        """A statement with a condition, such as a network, does not count."""
-        who = statement.get("Principal")
-        if statement.get("Effect") != "Allow" or statement.get("Condition"):
+        """As in S3's own rule, only a condition on who asks, or from where, makes a statement private."""
+        who, asked = statement.get("Principal"), [key for one in statement.get("Condition", {}).values() for key in one]
+        if statement.get("Effect") != "Allow" or any(key.lower().startswith(_OF_CALLER) for key in asked):
             return False
         if "*" not in _several(who.get("AWS") if isinstance(who, dict) else who):
             return False

@@ -5,6 +5,7 @@ Objects shared with other volumes stay, and so do those that never belonged to t
 
 from __future__ import annotations
 
+import re
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import Keys, ObjectStore
 
 _BATCH: Final = 1000
+#: Below a volume's prefix: the backups or volumes of another store whose URL leads there.
+_OF_NESTED_STORE: Final = re.compile(r"(.+/)?_backups/|.+/(chunks|shared)/")
 
 
 def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentials: Keys = ()) -> int:
@@ -46,7 +49,7 @@ def purge_volume(store_url: str, objects: ObjectNames, uuid: str = "", credentia
 
 def _deletable(store: ObjectStore, prefix: str) -> list[str]:
     """The objects to delete. The listing is completed first: deleting during it may make the store skip objects."""
-    keys = [info.key for info in store.list(f"{prefix}/")]
+    keys = [info.key for info in store.list(f"{prefix}/") if not _OF_NESTED_STORE.match(info.key, len(prefix) + 1)]
     folder = f"{prefix}/{sharing.FOLDER}/"
     notes = [key for key in keys if key.startswith(folder) and key != folder + sharing.OWNER]
     if not notes:

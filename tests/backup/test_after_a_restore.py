@@ -35,7 +35,7 @@ async def test_a_group_that_one_restore_has_left_out_does_not_come_back_with_the
     done = await bucket.restore(tmp_path / "earlier", until_ns=then_ns)
     assert (list(done.wall_ns), done.remarks[0].startswith("Raft group 2 is left out")) == ([1], True)
     latest, earlier = bucket.archive.volumes()
-    assert ([one.group for one in latest if one.group == 2], [one.group for one in earlier]) == ([], [1, 2])
+    assert ([one.group for one in latest if one.group == 2], earlier[-1].group) == ([], 2)
     async with bucket.served(tmp_path / "earlier") as site:
         await bucket.has_all(site)
     assert (await asyncio.to_thread(rehearse, bucket.archive, 1, None, silent)).further_groups == []
@@ -62,6 +62,7 @@ async def test_a_volume_does_not_leave_the_store_that_has_the_data_of_a_listed_b
         await bucket.write(await site.peer(), 1)
         await flush(site)
     await bucket.restore(tmp_path / "data", until_ns=then_ns)
+    assert len(bucket.earlier()) == 2, "a leader that starts first would not keep the data of the skipped changes"
     async with bucket.served(tmp_path / "data") as site:
         await flush(site)
         with pytest.raises(ClientError, match="whose data a move does not copy"):

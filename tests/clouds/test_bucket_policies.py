@@ -96,7 +96,8 @@ CASES: list[tuple[dict[str, str], tuple[bool, str] | None]] = [
     ({"object-lock": "<O><Rule><DefaultRetention><Days>5</Days></DefaultRetention></Rule></O>"}, (False, "for 5 days")),
     (public("*"), (False, "everybody")),
     (public("website/*"), None),
-    (public("*", Condition={"IpAddress": {}}), None),
+    (public("*", Condition={"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}), None),
+    (public("*", Condition={"Bool": {"aws:SecureTransport": "true"}}), (False, "everybody")),
     ({**public("*"), "publicAccessBlock": "<P><RestrictPublicBuckets>true</RestrictPublicBuckets></P>"}, None),
     (
         {"acl": "<A><AccessControlList><Grant><Grantee><URI>x/global/AllUsers</URI></Grantee></Grant></AccessControlList></A>"},

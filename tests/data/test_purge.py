@@ -33,3 +33,12 @@ def test_a_destroyed_volume_leaves_the_data_of_the_backups_of_the_one_that_it_ad
     store.put(object_key("v", 1, 0, 1), [b"x"])
     assert purge_volume(store.url, ObjectNames("v", {1: Origin("lost", True)}), "bb") == 1
     assert list(store.list("")) == before
+
+
+def test_a_destroyed_volume_leaves_another_store_below_its_prefix_alone(tmp_path: Path) -> None:
+    store = LocalDir(tmp_path)
+    for key in ("v/_backups/clusters/a", "v/safe/_backups/clusters/a", object_key("v/w", 1, 0, 1), "v/w/shared/owner"):
+        store.put(key, [b"x"])
+    before = list(store.list(""))
+    store.put(object_key("v", 1, 0, 1), [b"x"])
+    assert (purge_volume(store.url, ObjectNames("v"), "bb"), list(store.list(""))) == (1, before)

@@ -142,6 +142,8 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
             _claim(wanted, directories[group], replay, data[group], stores, done)
+            if wanted.until_ns and replay.has_more():  # before any leader starts, because another may own these volumes now
+                keep_end(archive, group)
     for group in further.left_out:
         keep_end(archive, group)
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
