@@ -50,7 +50,8 @@ def stop(directory: Path) -> list[str]:
     end(servers.values())
     left = {place: pid for data in places for place, pid in local_plan.group_servers(data).items()}  # by a killed server
     end(left.values())
-    ended += [f"the server in {place}" for place in (servers if supervisor is not None else servers | left)]
+    if supervisor is None:  # otherwise they are among what it has started, even if one has outlasted it by a moment
+        ended += [f"the server in {place}" for place in servers | left]
     for mountpoint, pid in mounts.items():
         if pid is not None:
             require_clean_end(pid, mountpoint)
