@@ -211,6 +211,8 @@ UNCOUNTED = {
     "metaserver/mirror/new_source.py": 1,
     "metaserver/proxy/uplink.py": 1,
     "protos/packed_entries.py": 1,
+    # authenticated with the recovery key
+    "metaserver/backup/archive.py": 1,
     # after the count
     "protos/decoding.py": 1,
 }

@@ -73,7 +73,12 @@ def test_another_key_neither_reads_nor_forges(archive: Archive) -> None:
     add_segment(stranger, own, 3, 9)
     timelines = [one.add_timeline(1, "cluster", changelog_pb2.ArchivedTimeline()) for one in (archive, stranger)]
     assert stranger.end("cluster", "restore mine")
-    assert (archive.ending(), archive.bases(), archive.segments(1), archive.timelines(1)) == ("", [own], [], timelines[:1])
+    assert (archive.ending(), archive.bases(), archive.segments(1), archive.timelines(1)) == (
+        "",
+        [own],
+        [],
+        [FIRST, timelines[0]],
+    )
     entry = add_backup(archive, 1)
     add_backup(stranger, 2)
     assert [one.entry for one in source.backups(archive)] == [entry]

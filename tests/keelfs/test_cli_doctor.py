@@ -141,7 +141,7 @@ def test_gc_and_fsck_ignore_a_probe_object_that_stays_behind(three):
 
 def test_directories_and_this_machine_lead_to_servers_and_mounts(three):
     lines = keelfs("doctor", three.data("n2"), *PATIENT).stdout.splitlines()
-    assert f"  ok       server         {three.data('n2')}: process {three.nodes['n2'].pid} runs" in lines
+    assert f"  ok       server          {three.data('n2')}: process {three.nodes['n2'].pid} runs" in lines
     assert {"machine", "mount", "credentials", "cluster", "store"} <= set(lines)
     assert lines[-1].startswith("no problems, ")
     here = scope_of("", "")  # a whole run would probe the mounts of other tests

@@ -136,5 +136,5 @@ def test_half_of_tls_is_refused(tmp_path: Path) -> None:
 
 def test_nothing_starts_on_an_unfinished_restore(tmp_path: Path) -> None:
     (tmp_path / "restore.unfinished").touch()
-    with pytest.raises(ClientError, match="partly restored"):
+    with pytest.raises(ClientError, match="a restore that has not ended"):
         config(tmp_path)
