@@ -274,7 +274,8 @@ async def test_an_end_marker_does_not_let_the_archive_of_a_running_cluster_be_de
 async def test_a_snapshot_that_the_store_does_not_list_is_no_backup_and_is_deleted(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         first, leader = await fill(bucket, site, 1), site.server.leader_state.volume_backups
-        [volume], since_s = reads.volumes(site.server.store), (await ask(site, lambda client: client.status())).backup.since_s
+        [volume] = reads.volumes(site.server.store)
+        since_s = (await ask(site, lambda client: client.status())).backup.since_s
         await until(lambda: time.time() > since_s + 1, "a second in which no former archive can have made a backup")
         listed = leader.newest(volume)
         # What a leader leaves that ends before it has listed a backup.
