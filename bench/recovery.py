@@ -2,7 +2,7 @@
 
     drill     loses a cluster under steady writes, restores it, and compares everything (drill.py)
     restore   the time to restore and to rehearse a large state, with a log that is nearly due for a new base
-    cost      the leader's CPU time for a create with backups, against that of the same leader without
+    cost      the leader's CPU time for a create with backups, against that of a leader beside it without
 
 The stores are directories. `drill` and `restore` mount, and so need root. Exit code 1: more than 10 s were lost, or backups
 cost more than 5 %.
@@ -20,6 +20,7 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -28,7 +29,7 @@ from bench import drill, filled_volume, load, processes
 from bench.cold_state import FILES_EACH
 from bench.drill import keelfs
 from bench.nodes import LEADER, ClusterNodes
-from bench.programs import BenchError, interleaved
+from bench.programs import BenchError
 from bench.recording import record
 from jepsen.programs import Program
 from keelfs.admin.backup import cluster_restore, source
@@ -198,52 +199,81 @@ def _for_seconds(seconds: float) -> Callable[[int], bool]:
     return lambda _: time.monotonic() < until_s
 
 
-def _turns(nodes: ClusterNodes, client: AdminClient, backups: _Backups, seconds: float, *, is_on: bool) -> dict[str, _Turn]:
-    """Each load once. A base is due after a log of half its size, so each byte of the log costs as much as two of a base."""
-    address, pids, found, byte_s = nodes.address(), [nodes.pids()[LEADER]], {}, 0.0
-    if is_on:
-        before_s = processes.cpu_s(pids)
-        backups.begin()
-        byte_s = 2 * (processes.cpu_s(pids) - before_s) / backups.sizes()[0]
-    for name, in_flight in LOADS.items():
-        client.checkpoint()  # now and at the end, so that each turn pays for its own changes
-        logged, before_s = backups.counted_bytes() if is_on else 0, processes.cpu_s(pids)
-        made = _create(address, "cost", nodes.tls, in_flight, _for_seconds(seconds))
-        if is_on:
-            client.flush_backups()
-        client.checkpoint()
-        used_s, logged = processes.cpu_s(pids) - before_s, backups.counted_bytes() - logged if is_on else 0
-        if logged < 0 or (nodes.address(), nodes.pids()[LEADER]) != (address, *pids):
-            raise BenchError("a turn had a new base or a new leader; give fewer --turn-seconds, and use an idle machine")
-        found[name] = _Turn(used_s / made, byte_s * logged / made)
-    backups.end()
+class _Side(NamedTuple):
+    """One of the two clusters."""
+
+    nodes: ClusterNodes
+    client: AdminClient
+    backups: _Backups
+
+
+def _started(stack: ExitStack, home: Path, count: int, files: int) -> _Side:
+    nodes = ClusterNodes(home, count, options=("--rehearsal-interval=0s",))
+    stack.callback(nodes.stop)
+    nodes.start()
+    client = stack.enter_context(closing(nodes.admin()))
+    create_volume(client, "cost", {"store": f"file://{home}/objects", "backup_interval_s": 0})
+    (backups := _Backups(client, home)).end()
+    _create(nodes.address(), "cost", nodes.tls, LOADS["batched"], lambda made: made < files)
+    return _Side(nodes, client, backups)
+
+
+def _base_cost(side: _Side) -> float:
+    """Turn the backups on. Returns the CPU time of later bases for each byte of the log: a base is due after a log of half its
+    size, so that is the time for two bytes of a base."""
+    pids = [side.nodes.pids()[LEADER]]
+    before_s = processes.cpu_s(pids)
+    side.backups.begin()
+    return 2 * (processes.cpu_s(pids) - before_s) / side.backups.sizes()[0]
+
+
+def _turn(side: _Side, in_flight: int, seconds: float, byte_s: float | None) -> _Turn:
+    """Create files for some time. `byte_s`: as `_base_cost` gives it; None if the backups are off."""
+    nodes, client, backups = side
+    address, pids = nodes.address(), [nodes.pids()[LEADER]]
+    client.checkpoint()  # now and at the end, so that each turn pays for its own changes
+    logged, before_s = 0 if byte_s is None else backups.counted_bytes(), processes.cpu_s(pids)
+    made = _create(address, "cost", nodes.tls, in_flight, _for_seconds(seconds))
+    if byte_s is not None:
+        client.flush_backups()
+    client.checkpoint()
+    used_s, logged = processes.cpu_s(pids) - before_s, 0 if byte_s is None else backups.counted_bytes() - logged
+    if logged < 0 or (nodes.address(), nodes.pids()[LEADER]) != (address, *pids):
+        raise BenchError("a turn had a new base or a new leader; give fewer --turn-seconds, and use an idle machine")
+    return _Turn(used_s / made, (byte_s or 0) * logged / made)
+
+
+def _side_by_side(without: _Side, with_backups: _Side, seconds: float) -> dict[str, tuple[float, float, float]]:
+    """Run each load on both clusters at once. Returns the CPU times for a create: without backups, with the log, and of bases."""
+    byte_s, found = _base_cost(with_backups), {}
+    with ThreadPoolExecutor(2) as threads:
+        for name, in_flight in LOADS.items():
+            off, on = threads.map(_turn, (without, with_backups), [in_flight] * 2, [seconds] * 2, (None, byte_s))
+            found[name] = off.cpu_s, *on
+    with_backups.backups.end()
     return found
 
 
 def measure_cost(home: Path, count: int, files: int, rounds: int, seconds: float) -> tuple[str, float]:
     """The table, and the larger of the ratios. `files`: at the start, so that a base's fixed cost does not count. Raises
-    BenchError, ClientError."""
-    nodes = ClusterNodes(home, count, options=("--rehearsal-interval=0s",))
-    turns = defaultdict[str, list[dict[str, _Turn]]](list)
+    BenchError, ClientError.
+
+    The speed of a machine varies by more than 5% from one second to the next. So two clusters get the same load at the same
+    time, and one of them writes backups. In the second half of each round they swap, which cancels their other differences.
+    """
     with ExitStack() as stack:
-        stack.callback(nodes.stop)
-        nodes.start()
-        client = stack.enter_context(closing(nodes.admin()))
-        create_volume(client, "cost", {"store": f"file://{home}/objects", "backup_interval_s": 0})
-        (backups := _Backups(client, home)).end()
-        _create(nodes.address(), "cost", nodes.tls, LOADS["batched"], lambda made: made < files)
-        for _, mode in interleaved(("off", "on"), rounds):
-            turns[mode].append(_turns(nodes, client, backups, seconds, is_on=mode == "on"))
+        first, second = (_started(stack, home / name, count, files) for name in ("first", "second"))
+        halves = [(_side_by_side(first, second, seconds), _side_by_side(second, first, seconds)) for _ in range(rounds)]
     lines, worst = [], 0.0
     for name in LOADS:
-        pairs = [(off[name].cpu_s, *on[name]) for off, on in zip(turns["off"], turns["on"], strict=True)]
-        ratios = [(on + base) / off for off, on, base in pairs]
-        times = " | ".join(f"{statistics.median(column) * 1e6:,.1f} µs" for column in zip(*pairs, strict=True))
-        log_only, ratio = statistics.median(on / off for off, on, _ in pairs), statistics.median(ratios)
+        means = [[statistics.mean(two) for two in zip(one[name], other[name], strict=True)] for one, other in halves]
+        ratios = [(on + base) / off for off, on, base in means]
+        times = " | ".join(f"{statistics.median(column) * 1e6:,.1f} µs" for column in zip(*means, strict=True))
+        log_only, ratio = statistics.median(on / off for off, on, _ in means), statistics.median(ratios)
         missed, worst = ", **missed**" * (ratio > COST_MAX), max(worst, ratio)
         lines.append(f"| {name} | {times} | {log_only:.3f} | {ratio:.3f}{missed} | {min(ratios):.3f} to {max(ratios):.3f} |")
     head = "| creates | without backups | with the log | share of bases | ratio: log | log and bases | its range |"
-    about = f"The leader of a cluster of {count}, {os.cpu_count()} cores. Medians of {rounds} pairs of turns of {seconds:g} s."
+    about = f"The leaders of two clusters of {count}, {os.cpu_count()} cores. Medians of {rounds} rounds; a turn takes {seconds:g} s."
     return "\n".join([about, "", head, "|---" * 7 + "|", *lines]), worst
 
 
@@ -280,7 +310,7 @@ def main() -> int:
     parser.add_argument("--log-share", type=float, default=0.8, help="restore: of the size at which a new base is due")
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5), default=3, help="cost")
     parser.add_argument("--first-files", type=int, default=100_000, help="cost: in the volume before the first turn")
-    parser.add_argument("--rounds", type=int, default=10, help="cost: pairs of turns, with and without backups")
+    parser.add_argument("--rounds", type=int, default=6, help="cost: in each, both clusters have one turn with backups")
     parser.add_argument("--turn-seconds", type=float, default=9, help="cost: of each load in a turn")
     parser.add_argument("--home", default="/var/tmp", help="a directory on a block device")
     parser.add_argument("--record", action="store_true", help="write the tables into docs/benchmarks.md")
