@@ -244,7 +244,8 @@ def _turn(side: _Side, in_flight: int, seconds: float, byte_s: float | None) -> 
 
 
 def _side_by_side(without: _Side, with_backups: _Side, seconds: float) -> dict[str, tuple[float, float, float]]:
-    """Run each load on both clusters at once. Returns the CPU times for a create: without backups, with the log, and of bases."""
+    """Run each load on both clusters at once. Returns the CPU times for a create: without backups, with the log, and that
+    of later bases."""
     byte_s, found = _base_cost(with_backups), {}
     with ThreadPoolExecutor(2) as threads:
         for name, in_flight in LOADS.items():
@@ -273,7 +274,8 @@ def measure_cost(home: Path, count: int, files: int, rounds: int, seconds: float
         missed, worst = ", **missed**" * (ratio > COST_MAX), max(worst, ratio)
         lines.append(f"| {name} | {times} | {log_only:.3f} | {ratio:.3f}{missed} | {min(ratios):.3f} to {max(ratios):.3f} |")
     head = "| creates | without backups | with the log | share of bases | ratio: log | log and bases | its range |"
-    about = f"The leaders of two clusters of {count}, {os.cpu_count()} cores. Medians of {rounds} rounds; a turn takes {seconds:g} s."
+    who = f"The leaders of two clusters of {count}, {os.cpu_count()} cores."
+    about = f"{who} Medians of {rounds} rounds; a turn takes {seconds:g} s."
     return "\n".join([about, "", head, "|---" * 7 + "|", *lines]), worst
 
 

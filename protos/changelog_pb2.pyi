@@ -304,6 +304,7 @@ class ArchivedBase(_message.Message):
     STATE_BYTES_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     ADMINS_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
     digest: _builtins.bytes
     next_slice: _builtins.int
     created_ns: _builtins.int
@@ -313,6 +314,8 @@ class ArchivedBase(_message.Message):
     cluster_id: _builtins.str
     admins: _builtins.str
     """of the Raft cluster that wrote it"""
+    store: _builtins.str
+    """the address to which it was written"""
     def __init__(
         self,
         *,
@@ -324,10 +327,11 @@ class ArchivedBase(_message.Message):
         state_bytes: _builtins.int = ...,
         cluster_id: _builtins.str = ...,
         admins: _builtins.str = ...,
+        store: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "stored_bytes", b"stored_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admins", b"admins", "cluster_id", b"cluster_id", "created_ns", b"created_ns", "digest", b"digest", "next_slice", b"next_slice", "parts", b"parts", "state_bytes", b"state_bytes", "store", b"store", "stored_bytes", b"stored_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -2,8 +2,9 @@
 
 Rules
  - The position is kept only in the store. A new leader reads it there, and so does this one after any failure.
- - The newest timeline is continued only by its own Raft cluster, and only if the changelog here continues it. Otherwise a new
-   timeline begins. A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
+ - The newest timeline is continued only by its own Raft cluster, at the address where it was written, and only if the
+   changelog here continues it. Otherwise a new timeline begins.
+ - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
  - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is always complete.
  - Only threads wait for the store. No request of a client does.
 """
@@ -69,8 +70,9 @@ class _Outdated(MetaserverError):
 
 
 class _End(NamedTuple):
-    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_intact`: False if something
-    behind this point cannot be read."""
+    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_complete`: False if
+    something behind this point cannot be read, or if the base was written to another address, so that this may be a partial
+    copy."""
 
     base: Base
     about: changelog_pb2.ArchivedBase
@@ -78,7 +80,7 @@ class _End(NamedTuple):
     next_slice: int
     time_s: float
     log_bytes: int
-    is_intact: bool
+    is_complete: bool
 
 
 @dataclass(slots=True)
@@ -162,8 +164,7 @@ class Archiver:
 
     def on_settings(self, _item: Item, _: Result) -> None:
         """Leave the archive at once if the settings name another one."""
-        if (now := backups.settings(self._txn) or BackupSettings()) != self._settings:
-            self._wants_base = now.archive == self._settings.archive  # the new address may lead to an incomplete copy
+        if (backups.settings(self._txn) or BackupSettings()) != self._settings:
             self._leave()
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
@@ -262,20 +263,18 @@ class Archiver:
         await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
-            match await _compare(changelog, end.point):
-                case _History.HAS_IT if is_own and end.base.timeline == newest and end.is_intact:
-                    self._own_timeline = archive.id, newest
-                    return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
-                case _History.HAS_IT:
-                    pass  # nothing is lost, so a new timeline is enough
-                case _History.TOO_OLD if is_own:
-                    pass  # the same: this cluster has written all of it
-                case _:
-                    _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
-                    await in_thread(_list_end, archive, end)
+            history = await _compare(changelog, end.point)
+            if history is _History.HAS_IT and is_own and end.is_complete and end.base.timeline == newest:
+                self._own_timeline = archive.id, newest
+                return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
+            if _lacks_changes(history, has_written_them=is_own):
+                _log.warning("the backups have changes that this cluster lacks; they stay as earlier backups")
+                await in_thread(_list_end, archive, end)
         self._leave()
-        is_unfinished = self._own_timeline == (archive.id, newest) and (end is None or end.base.timeline != newest)
-        return await self._begin_timeline(archive, changelog, newest if is_unfinished else await self._add_timeline(archive))
+        has_base = end is not None and end.base.timeline == newest
+        if has_base or self._own_timeline != (archive.id, newest):  # otherwise its first base has failed, and is repeated
+            newest = await self._add_timeline(archive)
+        return await self._begin_timeline(archive, changelog, newest)
 
     async def _newest_timeline(self, archive: Archive) -> str:
         """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
@@ -360,6 +359,7 @@ class Archiver:
             state_bytes=self._txn.stat().used_bytes,
             cluster_id=resources.cluster_id(),
             admins=resources.admins(),
+            store=archive.store.url,
         )
 
         def write() -> tuple[Base, int]:
@@ -412,6 +412,11 @@ async def _compare(changelog: Changelog, point: Point) -> _History:
     return _History.HAS_IT if is_continued or point.digest == last.digest else _History.LACKS_IT
 
 
+def _lacks_changes(history: _History, *, has_written_them: bool) -> bool:
+    """Whether the archive may have changes that this cluster lacks."""
+    return history is _History.LACKS_IT or (history is _History.TOO_OLD and not has_written_them)
+
+
 # --- in threads ---
 
 
@@ -447,22 +452,23 @@ def _find_end(archive: Archive, group: int) -> _End | None:
     bases = archive.bases(group)
     for base in reversed(bases):
         with contextlib.suppress(ArchiveDamaged):
-            return _end_after(archive, base, is_intact=base == bases[-1])
+            return _end_after(archive, base, is_newest=base == bases[-1])
     return None
 
 
-def _end_after(archive: Archive, base: Base, *, is_intact: bool) -> _End:
+def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
     about = archive.describe_base(base)
+    is_complete = is_newest and about.store == archive.store.url
     listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
     segments = chain(base.at, listed)
     size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
     for one in reversed(segments):
         with contextlib.suppress(ArchiveDamaged):
             [last] = archive.read_segments([one])
-            is_intact &= one.last == max([other.last for other in listed])
-            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_intact)
+            is_complete &= one.last == max([other.last for other in listed])
+            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_complete)
     return _End(
-        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_intact and not listed
+        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_complete and not listed
     )
 
 

@@ -74,7 +74,7 @@ class _Listed(NamedTuple):
 
 @lru_cache(1 << 14)
 def plan_of(volume: Volume) -> Plan:
-    """Raises CorruptState."""
+    """Extract the plan from a volume's settings. Raises CorruptState."""
     try:
         found = json.loads(volume.settings_json)
         adopted = [one["prefix"] for one in found.get("origins", {}).values() if one["owned"]]
@@ -84,7 +84,7 @@ def plan_of(volume: Volume) -> Plan:
         raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
 
 
-class _Made(NamedTuple):
+class _Unlisted(NamedTuple):
     """A backup that has its snapshot, and is not listed yet. `archive`: the ID of the archive that is to list it."""
 
     archive: str
@@ -105,7 +105,7 @@ class VolumeBackups:
         self._volumes_changed = asyncio.Event()
         self._read_from: tuple[Archive, str] | None = None  # the archive and the timeline of `_listed`
         self._listed: dict[str, _Listed] = {}  # this group's volumes, by uuid
-        self._made: dict[int, list[_Made]] = {}  # by volume
+        self._unlisted: dict[int, list[_Unlisted]] = {}  # by volume
         self._snapshot_index = 0  # of the entry that has created the last backup's snapshot
         self._being_destroyed: set[int] = set()
         self.errors: dict[int, str] = {}
@@ -148,7 +148,7 @@ class VolumeBackups:
     async def current_kept_below(self, volume: Volume) -> int:
         """`kept_below`, by what the store lists now. Raises FsError if it does not answer."""
         if self._archiver.is_on:
-            async with self._lists(WAIT_S) as timeline:
+            async with self._listing(WAIT_S) as timeline:
                 await self._read(timeline.archive, plan_of(volume).uuid)
         return self.kept_below(volume.id)
 
@@ -161,12 +161,12 @@ class VolumeBackups:
     async def back_up(self, volume: Volume) -> admin_pb2.Backup:
         """Make an earlier backup now. Raises FsError, ReplicationError, CorruptState."""
         await self._archiver.flush()
-        async with self._lists(of=volume) as timeline:
-            await self._list(timeline, volume)
-            made = await self._make(timeline, volume)
+        async with self._listing(of=volume) as timeline:
+            await self._list_latest(timeline, volume)
+            made = await self._create_snapshot(timeline, volume)
         await self._archiver.flush()
-        async with self._lists(of=volume) as timeline:
-            await self._settle(timeline, volume)
+        async with self._listing(of=volume) as timeline:
+            await self._reconcile(timeline, volume)
             if made.entry not in self._listed[made.entry.uuid].earlier:
                 raise FsError(errno.EBUSY, "the backups have begun anew meanwhile, or a newer one has replaced it; try again")
         self.errors.pop(volume.id, None)
@@ -174,7 +174,7 @@ class VolumeBackups:
 
     async def delete(self, uuid: str, name: str) -> None:
         """Delete an earlier backup of any volume, and its snapshot if this group has one. Raises FsError, ReplicationError."""
-        async with self._lists(WAIT_S) as timeline:
+        async with self._listing(WAIT_S) as timeline:
             await in_thread(timeline.require_own)
             _, listed = await in_thread(timeline.archive.volumes, uuid)
             await in_thread(timeline.archive.remove, [one for one in listed if one.name == name])
@@ -189,12 +189,12 @@ class VolumeBackups:
         self._being_destroyed.add(volume.id)
         try:
             if is_listed:
-                async with self._lists(WAIT_S) as timeline:
+                async with self._listing(WAIT_S) as timeline:
                     uuid = plan_of(volume).uuid
                     await in_thread(timeline.require_own)
                     latest, earlier = await in_thread(timeline.archive.volumes, uuid)
                     self._listed.pop(uuid, None)
-                    self._forget_made(volume.id)
+                    self._forget_unlisted(volume.id)
                     listed: list[_Entry] = [*latest, *earlier]
                     await in_thread(timeline.archive.remove, listed)
             yield
@@ -232,35 +232,35 @@ class VolumeBackups:
         of the log covers them."""
         errors: dict[int, str] = {}
         await self._archiver.flush()
-        async with self._lists():
+        async with self._listing():
             for uuid in self._listed.keys() - {plan_of(one).uuid for one in volumes}:
                 del self._listed[uuid]  # another group may add backups before it comes back
-            for number in [one for one in self._made if not self._is_own(one)]:
-                self._forget_made(number)
+            for number in [one for one in self._unlisted if not self._is_own(one)]:
+                self._forget_unlisted(number)
         async for volume in paced(volumes):
-            async with self._lists() as timeline, self._noting(errors, volume):
-                if await self._has_lists(timeline, volume):
-                    await self._list(timeline, volume)
+            async with self._listing() as timeline, self._recording_error(errors, volume):
+                if await self._read_if_own(timeline, volume):
+                    await self._list_latest(timeline, volume)
                     if self._is_due(volume):
-                        await self._make(timeline, volume)
-        if self._made:
+                        await self._create_snapshot(timeline, volume)
+        if self._unlisted:
             await self._archiver.flush()
         async for volume in paced(volumes):
-            async with self._lists() as timeline, self._noting(errors, volume):
-                if await self._has_lists(timeline, volume):
-                    await self._settle(timeline, volume)
+            async with self._listing() as timeline, self._recording_error(errors, volume):
+                if await self._read_if_own(timeline, volume):
+                    await self._reconcile(timeline, volume)
         return errors
 
     async def _round_while_off(self, volumes: list[Volume]) -> dict[int, str]:
         errors: dict[int, str] = {}
         async for volume in paced(volumes):
-            async with self._noting(errors, volume):
+            async with self._recording_error(errors, volume):
                 await self._drop_snapshots(volume, set(), math.inf)
         return errors
 
     @contextlib.asynccontextmanager
-    async def _noting(self, errors: dict[int, str], volume: Volume) -> AsyncIterator[None]:
-        """Note a refusal or damage, which concern one volume. A failure of the store passes, and ends the round."""
+    async def _recording_error(self, errors: dict[int, str], volume: Volume) -> AsyncIterator[None]:
+        """Record a refusal or damage, which concern one volume. A failure of the store passes, and ends the round."""
         try:
             yield
         except (FsError, CorruptState) as error:
@@ -281,9 +281,9 @@ class VolumeBackups:
     # --- what the archive lists ---
 
     @contextlib.asynccontextmanager
-    async def _lists(self, limit_s: float | None = None, *, of: Volume | None = None) -> AsyncIterator[Timeline]:
-        """Exclusive use of what the archive lists. `of`: a volume that must be this leader's. Turns the failures of the store
-        into FsError."""
+    async def _listing(self, limit_s: float | None = None, *, of: Volume | None = None) -> AsyncIterator[Timeline]:
+        """Lock `_listed`, and read it if the timeline is new. `of`: a volume that must be this leader's. Turns the
+        failures of the store into FsError."""
         try:
             async with asyncio.timeout(limit_s), self._working:
                 timeline = self._archiver.timeline or await self._archiver.flush()
@@ -291,7 +291,7 @@ class VolumeBackups:
                     latest, earlier = await in_thread(timeline.archive.volumes, "")
                     self._listed = _by_volume([plan_of(one).uuid for one in self._own_volumes()], latest, earlier)
                     self._read_from = timeline.archive, timeline.base.timeline
-                if of is not None and not await self._has_lists(timeline, of):
+                if of is not None and not await self._read_if_own(timeline, of):
                     raise FsError(errno.EBUSY, f"volume {of.name!r} is being loaded, moved or destroyed; try again after that")
                 yield timeline
         except TimeoutError as error:
@@ -302,8 +302,8 @@ class VolumeBackups:
     def _is_read(self, timeline: Timeline | None) -> bool:
         return timeline is not None and self._read_from == (timeline.archive, timeline.base.timeline)
 
-    async def _has_lists(self, timeline: Timeline, volume: Volume) -> bool:
-        """Whether the volume is still this leader's. If so, `_listed` has it afterwards."""
+    async def _read_if_own(self, timeline: Timeline, volume: Volume) -> bool:
+        """Read the volume's entries into `_listed`, unless they are there. Returns False if it is no longer this leader's."""
         if self._is_own(volume.id) and plan_of(volume).uuid not in self._listed:
             await self._read(timeline.archive, plan_of(volume).uuid)
         return self._is_own(volume.id)
@@ -311,7 +311,7 @@ class VolumeBackups:
     async def _read(self, archive: Archive, uuid: str) -> None:
         self._listed[uuid] = _Listed(*await in_thread(archive.volumes, uuid))
 
-    async def _change(
+    async def _update(
         self, timeline: Timeline, uuid: str, added: dict[_Entry, admin_pb2.Backup], removed: list[_Entry]
     ) -> None:
         """Change what the archive lists of a volume. After a failure that is unknown, until it is read again."""
@@ -325,13 +325,13 @@ class VolumeBackups:
             [one for one in after if isinstance(one, Latest)], [one for one in after if isinstance(one, Earlier)]
         )
 
-    async def _list(self, timeline: Timeline, volume: Volume) -> None:
+    async def _list_latest(self, timeline: Timeline, volume: Volume) -> None:
         """List the volume as part of this group's latest state. The archive must have its creation."""
         about = self._about(volume)
         wanted, listed = Latest.of(about), self._listed[about.uuid].latest
         if listed != [wanted]:
             added: dict[_Entry, admin_pb2.Backup] = {} if wanted in listed else {wanted: about}
-            await self._change(timeline, about.uuid, added, [one for one in listed if one != wanted])
+            await self._update(timeline, about.uuid, added, [one for one in listed if one != wanted])
 
     def _about(self, volume: Volume) -> admin_pb2.Backup:
         plan = plan_of(volume)
@@ -343,7 +343,7 @@ class VolumeBackups:
 
     def _is_due(self, volume: Volume) -> bool:
         plan, last = plan_of(volume), self.newest(volume)
-        if not plan.interval_s or volume.id in self._made or quarantine.find(self._txn, volume.id) is not None:
+        if not plan.interval_s or volume.id in self._unlisted or quarantine.find(self._txn, volume.id) is not None:
             return False
         if last is None:
             return abs(self._resources.time.wall_ns() - volume.created_ns) >= plan.interval_s * 10**9
@@ -357,11 +357,11 @@ class VolumeBackups:
         found = list(snapshots.numbers(self._txn, volume.id, volume.root, Scope.BACKUP))
         return (snapshots.known(self._txn, volume.id, number) for number in found)
 
-    async def _make(self, timeline: Timeline, volume: Volume) -> _Made:
+    async def _create_snapshot(self, timeline: Timeline, volume: Volume) -> _Unlisted:
         """Create the snapshot of a new backup. It has everything that mounts had answered under leases."""
         await self._leases.settled(volume.id)
         about, now_s = self._about(volume), self._resources.time.wall_ns() // 10**9
-        others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._made.get(volume.id, ())]]
+        others = [*self._listed[about.uuid].earlier, *[one.entry for one in self._unlisted.get(volume.id, ())]]
         number, base = max([one.number for one in others], default=0) + 1, timeline.base
         entry = Earlier(about.uuid, retention.time_in_name(now_s), number, base.group, base.timeline, 0, 0)
         while _snapshot(self._txn, volume, entry.name):  # a former archive's, of the same second
@@ -371,32 +371,33 @@ class VolumeBackups:
         entry = entry._replace(at=self._snapshot_index, next_slice=numbers.counter(self._txn, keys.NEXT_SLICE))
         used = quotas.of_directory(self._txn, volume.root)
         about.name, about.created_s, about.files, about.bytes = entry.name, now_s, used.files, used.bytes
-        self._made.setdefault(volume.id, []).append(made := _Made(timeline.archive.id, entry, about))
+        self._unlisted.setdefault(volume.id, []).append(made := _Unlisted(timeline.archive.id, entry, about))
         self._archiver.unlisted.add(entry)
         return made
 
-    def _forget_made(self, volume: int, chosen: list[_Made] | None = None) -> None:
+    def _forget_unlisted(self, volume: int, chosen: list[_Unlisted] | None = None) -> None:
         """Forget these backups of a volume, or all that are not listed yet."""
-        before = self._made.pop(volume, [])
+        before = self._unlisted.pop(volume, [])
         self._archiver.unlisted.difference_update([one.entry for one in before if chosen is None or one in chosen])
         if rest := [one for one in before if chosen is not None and one not in chosen]:
-            self._made[volume] = rest
+            self._unlisted[volume] = rest
 
-    async def _settle(self, timeline: Timeline, volume: Volume) -> None:
+    async def _reconcile(self, timeline: Timeline, volume: Volume) -> None:
         """Make the archive's list and the snapshots agree: list the new backups, remove the expired ones, and delete the
         snapshots that no backup has."""
         plan, here = plan_of(volume), (timeline.archive.id, timeline.base.timeline)
-        for made in [one for one in self._made.get(volume.id, ()) if self._archiver.has(one.entry.at)]:
+        for made in [one for one in self._unlisted.get(volume.id, ()) if self._archiver.has(one.entry.at)]:
             if (made.archive, made.entry.timeline) == here and made.entry not in self._listed[plan.uuid].earlier:
-                await self._change(timeline, plan.uuid, {made.entry: made.about}, [])
-            self._forget_made(volume.id, [made])
+                await self._update(timeline, plan.uuid, {made.entry: made.about}, [])
+            self._forget_unlisted(volume.id, [made])
         if quarantine.find(self._txn, volume.id) is not None:
             return
         listed = {self._kept(volume, one): one for one in self._listed[plan.uuid].earlier}
-        for old in retention.expired(list(listed), plan.kept, plan.interval_s):
-            await self._change(timeline, plan.uuid, {}, [listed[old]])
-            await self._delete_snapshot(volume, listed.pop(old).name)
-        wanted = {one.name for one in (*listed.values(), *[made.entry for made in self._made.get(volume.id, ())])}
+        if expired := [listed.pop(old) for old in retention.expired(list(listed), plan.kept, plan.interval_s)]:
+            await self._update(timeline, plan.uuid, {}, [*expired])
+        for old in expired:
+            await self._delete_snapshot(volume, old.name)
+        wanted = {one.name for one in (*listed.values(), *[made.entry for made in self._unlisted.get(volume.id, ())])}
         settings = backups.settings(self._txn) or backups.BackupSettings()
         await self._drop_snapshots(volume, wanted, settings.since_s if settings.archive == timeline.archive.id else math.inf)
 

@@ -7,6 +7,7 @@ import json
 import shutil
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -16,7 +17,9 @@ from keelfs.admin.stores import backup_setup, moving, store_owner
 from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
+from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects import ownership
+from keelfs.objects.object_store import ObjectStoreError
 from tests.backup.archived import KEY, Bucket, ask, back_up, flush
 from tests.metaserver.stream_peer import Harness, serving
 from tests.raft_groups.in_process import groups
@@ -95,8 +98,10 @@ async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path
 async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
-        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/./objects", KEY))
-        await until(lambda: len(bucket.archive.bases()) == 2, "a new base")
+        (tmp_path / "alias").symlink_to(bucket.path)
+        first = bucket.archive.bases()
+        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/alias", KEY))
+        await until(lambda: first[0] not in bucket.archive.bases(), "a new base to replace the first")
         assert not bucket.archive.ending(), "it is the same store"
         await ask(site, lambda client: client.note_rehearsal(bucket.archive.id, "", ""))
         shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*"))
@@ -105,6 +110,22 @@ async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is
         assert copy.store.url in bucket.archive.ending()
         assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
         await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
+        await copy.has_all(site)
+
+
+async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The leader that was given the address of an incomplete copy ends before it has written a base there."""
+    async with bucket.served(tmp_path / "data") as site:
+        await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")
+        await flush(site)
+        copy = Bucket(shutil.copytree(bucket.path, tmp_path / "copy", ignore=shutil.ignore_patterns("parts", ".*")))
+        with monkeypatch.context() as patch:
+            patch.setattr(Archive, "add_base", mock.Mock(side_effect=ObjectStoreError("it is full", transient=False)))
+            await ask(site, lambda client: client.set_backups(copy.store.url, KEY))
+            assert not (await ask(site, lambda client: client.status())).backup.has_state
+    async with bucket.served(tmp_path / "data") as site:
         await copy.has_all(site)
 
 

@@ -42,6 +42,7 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 async def test_a_thousand_small_files_are_a_few_objects(both: Scene) -> None:
     for n in range(1000):
         await both.one.write(f"d/{n}", DATA[n:])
+        await asyncio.sleep(0)  # a write under a lease never waits, and the lease must be renewed meanwhile
     await both.one.sync()
     assert both.store.puts == 3
     for n in range(0, 1000, 37):

@@ -26,13 +26,13 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.backup.replay import FurtherGroups, Replay, Target
-from keelfs.admin.backup.source import Source, last_writer
+from keelfs.admin.backup.source import Source, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.node import group_directory, node_directory
 from keelfs.admin.node.node_directory import explained
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import store_owner
-from keelfs.base.console import command
+from keelfs.base.console import command, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.forked import Progress
@@ -89,6 +89,12 @@ class Restored:
     volumes: int = 0
     remarks: list[str] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
+
+    def summary(self) -> list[str]:
+        """The lines that tell the user which state was restored, and the remarks."""
+        names = {group: f"Raft group {group}" if len(self.wall_ns) > 1 else "it" for group in self.wall_ns}
+        times = [f"{names[group]} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in self.wall_ns.items()]
+        return times + self.remarks
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +153,11 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     for group in further.left_out:
         keep_end(archive, group)
         done.remarks.append(f"Raft group {group} is left out, because the cluster did not have it in this state")
+    if wanted.until_ns:
+        done.remarks += [
+            "files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them",
+            "grants that were revoked after that time are valid again; see `keelfs grant list`",
+        ]
     for group in sorted(directories, reverse=True):  # the server starts on the first group's directory
         node = wanted.node and group_directory.settings(wanted.node, group)
         node_directory.finish_restore(directories[group], node)
@@ -155,8 +166,8 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
 
 def _require_abandoned(source: Source, wanted: Wanted) -> None:
     archive = source.archive
-    if ending := archive.ending():
-        raise ClientError(f"these backups are not the cluster's newest: {ending}. Restore those, or add --force")
+    if why := why_outdated(archive):
+        raise ClientError(f"{why}. Restore those, or add --force")
     for group in [wanted.group] if wanted.group else sorted({one.group for one in archive.bases()}):
         writer = last_writer(archive, group)
         if writer is not None and (address := store_owner.answering(writer.admins, writer.cluster_id, wanted.tls)):

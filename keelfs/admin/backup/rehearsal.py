@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.backup.source import why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.source import LiveCluster, View
@@ -85,8 +86,8 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
                 further = replay.further_groups()
                 found.further_groups = further.restored
                 found.errors += further.losses()
-    if live is None and group == FIRST and (ending := archive.ending()):
-        found.warnings.append(f"these backups are not the cluster's newest: {ending}")
+    if live is None and group == FIRST and (why := why_outdated(archive)):
+        found.warnings.append(why)
     _check_earlier(archive, found)
     return found
 

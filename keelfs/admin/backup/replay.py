@@ -174,23 +174,25 @@ class Replay:
 
     def advance(self, on_record: Callable[[], None] = lambda: None) -> None:
         """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
-        segments, rest = self._log()
-        try:
-            with self._progress("applying later changes") as advance, explained(self._directory):
+        segments, beyond = self._log()
+        with self._progress("applying later changes") as advance, explained(self._directory):
+            try:
                 is_reached = self._apply(segments, advance, on_record)
-                self.store.checkpoint()
-        except ArchiveDamaged as damage:
-            if self.store.digest != self._digest or not self._is_at_time():
-                raise self._broken(str(damage)) from damage
-            with explained(self._directory):
-                self.store.checkpoint()
-            return
-        if is_reached or self._is_at_time():
-            return
-        if self._target.backup is not None or any(one.timeline == self._base.timeline for one in rest):
-            raise self._broken(f"the log of Raft group {self._target.group} has a gap after index {self.store.index_applied}")
-        if rest and not self._target.until_ns:
-            raise self._broken(f"Raft group {self._target.group} has a newer log, in timeline {rest[-1].timeline}, but no base")
+            except ArchiveDamaged as damage:
+                is_reached = self.store.digest == self._digest and self._is_at_time()  # the damage is behind the target
+                if not is_reached:
+                    raise self._broken(str(damage)) from damage
+            self.store.checkpoint()
+        if not is_reached and not self._is_at_time():
+            self._require_end(beyond)
+
+    def _require_end(self, beyond: list[Segment]) -> None:
+        """Raise ArchiveDamaged unless the log really ends here. `beyond`: the segments that do not continue it."""
+        group = self._target.group
+        if self._target.backup is not None or any(one.timeline == self._base.timeline for one in beyond):
+            raise self._broken(f"the log of Raft group {group} has a gap after index {self.store.index_applied}")
+        if beyond and not self._target.until_ns:
+            raise self._broken(f"Raft group {group} has a newer log, in timeline {beyond[-1].timeline}, but no base")
 
     def _is_at_time(self) -> bool:
         """Whether the state is that of the wanted time, so that it does not matter what follows."""

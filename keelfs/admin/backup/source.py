@@ -113,6 +113,12 @@ def summary(store: ObjectStore, name: str, key_name: str, key_file: Path | None)
         return str(damage)
 
 
+def why_outdated(archive: Archive) -> str:
+    """Say that the cluster has stopped writing to this archive, and why; empty if it has not. Raises ObjectStoreError."""
+    ending = archive.ending()
+    return ending and f"these backups are not the cluster's newest: {ending}"
+
+
 def last_writer(archive: Archive, group: int) -> Writer | None:
     """Who has written the latest state of a Raft group; None if no base can be read."""
     for base in reversed(archive.bases(group)):

@@ -90,30 +90,37 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
         found = {one: store_owner.compare(store, one, volume) for one in store_owner.store_urls(volume)}
         others, unknown = ([one for one in found if found[one] is kind] for kind in (Sameness.OTHER, Sameness.UNKNOWN))
         is_present = next(iter(found.values())) is Sameness.SAME
-        may_be_known = Sameness.SAME in found.values() or (bool(unknown) and store_owner.has_record(store, volume))
-        if len(found) > 1 and not may_be_known:
-            now, before = found
-            raise ClientError(
-                f"the data of volume {volume.name} is still being moved from {before} to {now}. Finish that first, with "
-                f"--store '{now}'",
-                exit_code=ExitCode.USAGE,
-            )
-        if may_be_known and not force:
-            _require_complete(client, volume, store, others, unknown)
-        prefixes = [prefix for _, prefix in VolumeSettings.parse(volume.settings_json).objects(volume.name).prefixes()]
-        if may_be_known:  # a refusal would keep the volume from its data
-            for one in policies.check(url, prefixes=prefixes):
+        if Sameness.SAME in found.values() or (unknown and store_owner.has_record(store, volume)):
+            if not force:
+                _require_complete(client, volume, store, others, unknown)
+            for one in policies.check(url, prefixes=_prefixes(volume)):  # a refusal would keep the volume from its data
                 say(f"warning: {one.text}")
+        else:
+            _require_new_move(client, volume, force=force)
+            policies.require(url, _prefixes(volume), say)
         if not is_present:
             mirror_store.require_none(store)
             _require_free(store, volume, url)
-            if not may_be_known and not force:
-                _require_no_other_history(client, volume.name)
-            if not may_be_known:
-                policies.require(url, prefixes, say)
             store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
     moved = {} if is_present else {"far_store": (others or unknown)[0]}
     client.set_volume(volume.name, json.dumps({"store": url, **moved}))
+
+
+def _prefixes(volume: admin_pb2.Volume) -> list[str]:
+    return [prefix for _, prefix in VolumeSettings.parse(volume.settings_json).objects(volume.name).prefixes()]
+
+
+def _require_new_move(client: AdminClient, volume: admin_pb2.Volume, *, force: bool) -> None:
+    """Refuse a move to a third store during another move, and one that would leave the data of backups behind."""
+    now, *before = store_owner.store_urls(volume)
+    if before:
+        raise ClientError(
+            f"the data of volume {volume.name} is still being moved from {before[0]} to {now}. Finish that first, with "
+            f"--store '{now}'",
+            exit_code=ExitCode.USAGE,
+        )
+    if not force:
+        _require_no_other_history(client, volume.name)
 
 
 def _finish(

@@ -292,12 +292,12 @@ def time_ns(text: str) -> int:
 
 def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
     from keelfs.admin.backup import volume_restore
-    from keelfs.admin.backup.source import chosen
+    from keelfs.admin.backup.source import chosen, why_outdated
     from keelfs.cli.commands.loaded_data import tell_detached
 
     name, found = VolumeUrl.parse(url).volume, chosen(source, volume, backup)
-    if ending := source.archive.ending():
-        say(f"warning: these backups are not the cluster's newest: {ending}")
+    if why := why_outdated(source.archive):
+        say(f"warning: {why}")
     with asked(url, admin_at) as client:
         done = volume_restore.restore(source, found, until_ns, client, name, byte_progress)
     when, what = time_text(done.wall_ns)[:19], f"{done.loaded.nodes} files and directories"
@@ -318,13 +318,8 @@ def _restore_cluster(
     done = cluster_restore.restore(source, cluster_restore.Wanted(data, node, group, until_ns, force), byte_progress)
     what = f"Raft group {group}" if group else "the cluster"
     say(f"{what} is restored in {data}, with {counted(done.volumes, 'volume', 'volumes')}")
-    for number, wall_ns in done.wall_ns.items():
-        say(f"{f'Raft group {number}' if len(done.wall_ns) > 1 else 'it'} has all changes up to {time_text(wall_ns)[:19]} UTC")
-    for text in done.remarks:
+    for text in done.summary():
         say(text)
-    if until_ns:
-        say("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
-        say("grants that were revoked after that time are valid again; see `keelfs grant list`")
     more = "; then add the other nodes with `keelfs cluster add`" if node is not None and not group else ""
     say(f"start it with: {command('server', '--data', data)}{more}")
     for text in done.problems:

@@ -18,7 +18,7 @@ from keelfs.admin.backup import cluster_restore, source
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import backup_setup
 from keelfs.admin_client import AdminClient
-from keelfs.base.console import counted, say, time_text
+from keelfs.base.console import counted, say
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.core.cluster.catalog import FIRST
@@ -136,9 +136,5 @@ def restore(found: Found, key_file: Path, data: Path, node: NodeSettings, until_
     except ClientError as error:
         advice = "No metadata pod may keep an old disk. For --until, append @TIME to backup.restore"
         raise RestoreFailed(f"{str(error).rstrip('.')}. {advice}. {_GUIDE}", exit_code=error.exit_code) from error
-    lines = [f"{node.name} has restored the cluster, with {counted(done.volumes, 'volume', 'volumes')}"]
-    lines += [f"Raft group {group} has all changes up to {time_text(ns)[:19]} UTC" for group, ns in done.wall_ns.items()]
-    if until_ns:
-        lines.append("files and snapshots that were deleted after that time may lack their data; `keelfs fsck URL` lists them")
-        lines.append("grants that were revoked after that time are valid again; see `keelfs grant list`")
-    return "\n".join([*lines, *done.remarks, *[f"warning: {text}" for text in done.problems]])
+    head = f"{node.name} has restored the cluster, with {counted(done.volumes, 'volume', 'volumes')}"
+    return "\n".join([head, *done.summary(), *[f"warning: {text}" for text in done.problems]])
