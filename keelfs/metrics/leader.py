@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from keelfs.base.paced import paced
 from keelfs.core import keys, reads
 from keelfs.core.cluster import mirror
+from keelfs.core.cluster.backups import unrehearsed_s
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.paging import Paged
@@ -293,8 +294,8 @@ class _Rehearsals(NamedTuple):
 def _rehearsals(server: Server) -> _Rehearsals | None:
     if (backups := _backups(server)) is None or not backups.store:
         return None
-    age_s = server.resources.time.clock_ns() // 10**9 - (backups.rehearsed_s or backups.since_s)
-    return _Rehearsals(max(age_s, 0), bool(backups.rehearsal_error))
+    age_s = unrehearsed_s(server.resources.time.clock_ns() // 10**9, rehearsed_s=backups.rehearsed_s, since_s=backups.since_s)
+    return _Rehearsals(age_s, bool(backups.rehearsal_error))
 
 
 REHEARSALS: Final[Group[Server, _Rehearsals]] = Group(

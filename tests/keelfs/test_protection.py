@@ -24,11 +24,11 @@ def mirror(**fields: Any) -> KnownMirror:
 
 def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
     told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
-    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], mirrors=mirrors, time_ns=NOW * 10**9)
+    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
     backups = protection.of_status(reply)
     assert backups is not None
     view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
-    return replace(view, backups=backups, warnings=protection.warnings(backups))
+    return replace(view, backups=backups, mirrors=mirrors, warnings=protection.warnings(backups, mirrors))
 
 
 @pytest.mark.parametrize(

@@ -124,9 +124,8 @@ class ClusterView:
 
     @property
     def every_backup(self) -> tuple[VolumeProtection, ...]:
-        return tuple(
-            [volume for one in self.groups if one.backups is not None for volume in protection.of_volumes(one.backups)]
-        )
+        each = [protection.of_volumes(one.backups, one.mirrors) for one in self.groups if one.backups is not None]
+        return tuple([volume for volumes in each for volume in volumes])
 
     @property
     def leader_first(self) -> list[str]:
@@ -271,7 +270,9 @@ def _view(known: admin_pb2.MembersReply, answers: dict[str, _Answer]) -> Cluster
     leader, cas, warnings = known.leader if leads else "", certificate_use.of_nodes(ours), certificate_use.warnings(ours)
     timed = [(one.status, one.at_s) for one in answers.values() if one.status is not None and one.status in ours]
     wrong = clocks.wrong({status.name: status.time_ns / 1e9 - at_s for status, at_s in timed if status.time_ns})
-    warnings += clocks.jumps(ours) + stall_warnings(ours) + (protection.warnings(backups) if backups is not None else ())
+    warnings += clocks.jumps(ours) + stall_warnings(ours)
+    if asked is not None and backups is not None:
+        warnings += protection.warnings(backups, asked.mirrors)
     view = ClusterView(known.cluster_id, leader, known.term, tuple(nodes), tuple(damaged), backups, cas, warnings, wrong)
     view = replace(view, moved=tuple(moved), expiring=certificate_use.urgent(ours))
     if asked is None:

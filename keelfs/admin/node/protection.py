@@ -9,12 +9,13 @@ no problem. One that is silent or far behind is a warning.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
 from keelfs.admin.node.problems import Kind, Problem
 from keelfs.base.console import age_text, counted
+from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -34,12 +35,6 @@ class GroupBackups:
     status: admin_pb2.BackupStatus
     volumes: tuple[admin_pb2.VolumeBackup, ...]
     now_s: int
-    mirrors: tuple[changelog_pb2.KnownMirror, ...] = ()
-
-    @property
-    def unrehearsed_s(self) -> int:
-        """The time since the last rehearsal, or else since the backups were set up."""
-        return self.now_s - (self.status.rehearsed_s or self.status.since_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,11 +90,12 @@ def of_status(status: admin_pb2.StatusReply) -> GroupBackups | None:
     """None unless the node leads a cluster that owns its data."""
     if not status.HasField("backup"):
         return None
-    return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9, tuple(status.mirrors))
+    return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9)
 
 
-def of_volumes(group: GroupBackups) -> Iterator[VolumeProtection]:
-    status, error, covers = group.status, _error(group), site_loss.covers(group.mirrors)
+def of_volumes(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) -> Iterator[VolumeProtection]:
+    status, covers = group.status, site_loss.covers(mirrors)
+    error = next((brief for brief, _ in _group_problems(group)), "")
     loss_s = status.lag_ms / 1000 if status.has_state else None
     for one in group.volumes:
         ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, one.last_s)]
@@ -111,19 +107,6 @@ def of_volumes(group: GroupBackups) -> Iterator[VolumeProtection]:
         yield found
 
 
-def _error(group: GroupBackups) -> str:
-    """In a few words, the worst of the `problems` that concern all volumes of a group."""
-    status = group.status
-    found = {
-        status.error: bool(status.error),
-        "no backups are set up": not status.store,
-        "the backups are behind": status.lag_ms // 1000 > LAG_MAX_S,
-        "the last rehearsal has failed": bool(status.rehearsal_error),
-        "a rehearsal is overdue": group.unrehearsed_s > UNREHEARSED_MAX_S,
-    }
-    return next((text for text, applies in found.items() if applies), "")
-
-
 def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
     if (silent_s := mirror.silent_ms // 1000) > MIRROR_SILENT_MAX_S:
         return f"has been silent for {'' if mirror.heard else 'at least '}{age_text(silent_s)}"
@@ -131,6 +114,15 @@ def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
 
 
 def problems(group: GroupBackups) -> Iterator[Problem]:
+    yield from [problem for _, problem in _group_problems(group)]
+    for one in group.volumes:
+        if one.error:
+            text = f"volume {one.volume} gets no earlier backups: {one.error}"
+            yield Problem(Kind.BACKUP_MISSING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now")
+
+
+def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
+    """The problems that concern all volumes of a group, the worst first. Each comes with a few words for a volume's note."""
     status, lag_s = group.status, group.status.lag_ms // 1000
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
@@ -139,36 +131,29 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
             "(under systemd: in /etc/keelfs/meta-NAME.env)"
         )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
-        yield Problem(
-            Kind.BACKUP_MISSING, "", f"{what if status.has_state else 'the backups lack a current state'}: {why}", advice
-        )
+        text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
+        yield status.error or "the backups are behind", Problem(Kind.BACKUP_MISSING, "", text, advice)
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"
-        yield Problem(Kind.BACKUP_MISSING, "", text, "run `keelfs backup setup --store STORE`")
-    for one in group.volumes:
-        if one.error:
-            text = f"volume {one.volume} gets no earlier backups: {one.error}"
-            yield Problem(Kind.BACKUP_MISSING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now")
+        yield "no backups are set up", Problem(Kind.BACKUP_MISSING, "", text, "run `keelfs backup setup --store STORE`")
+    age_s = backups.unrehearsed_s(group.now_s, rehearsed_s=status.rehearsed_s, since_s=status.since_s)
     if status.rehearsal_error:
         text = f"the last rehearsal of a restore has failed: {status.rehearsal_error}"
-        yield Problem(
-            Kind.REHEARSAL_FAILED,
-            "",
-            text,
-            "see the details with `keelfs backup verify`; the leader replaces a damaged latest state",
-        )
-    elif status.store and (age_s := group.unrehearsed_s) > UNREHEARSED_MAX_S:
+        advice = "see the details with `keelfs backup verify`; the leader replaces a damaged latest state"
+        yield "the last rehearsal has failed", Problem(Kind.REHEARSAL_FAILED, "", text, advice)
+    elif status.store and age_s > UNREHEARSED_MAX_S:
+        text = f"no restore was rehearsed for {age_text(age_s)}"
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"
-        yield Problem(Kind.REHEARSAL_FAILED, "", f"no restore was rehearsed for {age_text(age_s)}", advice)
+        yield "a rehearsal is overdue", Problem(Kind.REHEARSAL_FAILED, "", text, advice)
 
 
-def warnings(group: GroupBackups) -> tuple[Problem, ...]:
+def warnings(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) -> tuple[Problem, ...]:
     found = []
     if text := group.status.rehearsal_warning:
         advice = "run `keelfs backup verify` where all stores can be reached"
         found.append(Problem(Kind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice))
-    for one in group.mirrors:
+    for one in mirrors:
         if one.covers and (late := _lateness(one)):
             text = f"the mirror {one.cluster[:8]} at {one.source}, which protects against the loss of this site, {late}"
             advice = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"

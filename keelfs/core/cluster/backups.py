@@ -88,6 +88,11 @@ def decode_rehearsal(value: bytes) -> Rehearsal:
         raise CorruptState(f"the result of the last rehearsal cannot be read: {error}") from error
 
 
+def unrehearsed_s(now_s: int, *, rehearsed_s: int, since_s: int) -> int:
+    """The time since the last rehearsal, or else since the backups were set up."""
+    return max(now_s - (rehearsed_s or since_s), 0)
+
+
 def _fields(value: bytes) -> dict[str, str]:
     return dict(json.loads(value.removeprefix(codec.MARK) if value.startswith(codec.MARK) else b""))
 
