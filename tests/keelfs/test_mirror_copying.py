@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -21,7 +22,7 @@ from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Kind, Needed, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -268,7 +269,7 @@ def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> N
 
 
 def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     for number in range(1, 7):
         mirror.write(number, 10)
@@ -283,9 +284,13 @@ def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monke
     assert [info.key.split("/")[-1] for info in mirror.own.list("v/chunks/")] == [f"{n}_0_10" for n in (1, 2, 3, 5, 6)]
     del mirror.used[1]
     sharing.declare(mirror.source, "v", "abc", 2)  # a volume that was loaded from a dump needs it
-    worker.remove_garbage()
-    now_s[0] *= 3
-    assert worker.remove_garbage() == 0
+    for _ in range(2):
+        now_s[0] *= 3
+        assert worker.remove_garbage() == 0
+    del mirror.used[3]
+    for removed in (0, 1):  # it was in use at the last collection
+        now_s[0] *= 2
+        assert worker.remove_garbage() == removed
 
 
 @pytest.fixture
@@ -394,6 +399,23 @@ def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.
     assert mirror.kept("w") == [2]
 
 
+@pytest.mark.usefixtures("at_once")
+def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    def listed(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
+        return (ObjectInfo(object_key("v", 1, index, 10), 10, 0.0) for index in range(8000 if prefix == "v/" else 0))
+
+    worker = mirror.worker()
+    worker.once()
+    monkeypatch.setattr(LocalDir, "list", listed)
+    monkeypatch.setattr(LocalDir, "delete", lambda *_: None)
+    tracemalloc.start()
+    try:
+        assert worker.remove_garbage() == 8000
+        assert tracemalloc.get_traced_memory()[1] < 800_000  # two batches, and buffers
+    finally:
+        tracemalloc.stop()
+
+
 def test_two_groups_need_what_either_needs() -> None:
     one = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
     both = one.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
@@ -402,7 +424,7 @@ def test_two_groups_need_what_either_needs() -> None:
 
 
 def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     mirror.write(1, 10)
     mirror.worker().once()

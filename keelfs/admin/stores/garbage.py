@@ -61,10 +61,10 @@ def find(
     def step(at: int) -> Iterator[Tally]:
         return steps.once(f"listing-{metadata.origin}-{at}", partial(survey, parts[at]))
 
-    return garbage.added_up(processes.map("listing", step, range(len(parts))), _LeakedFile(file))
+    return garbage.added_up(processes.map("listing", step, range(len(parts))), LeakedFile(file))
 
 
-class _LeakedFile:
+class LeakedFile:
     """Implements garbage.Leaked. Append all objects first."""
 
     def __init__(self, file: IO[str]) -> None:

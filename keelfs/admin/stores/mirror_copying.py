@@ -22,16 +22,18 @@ from __future__ import annotations
 
 import heapq
 import os
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
 from functools import cache, partial
+from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.admin.stores import census, mirror_store
-from keelfs.admin.stores.garbage import needed
+from keelfs.admin.stores.garbage import LeakedFile, needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
@@ -46,7 +48,7 @@ from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
-from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError, StoreUrlError
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, StoreUrlError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -117,6 +119,13 @@ class Copied(NamedTuple):
         return total
 
 
+class _Use(NamedTuple):
+    """The slices that all Raft groups needed at one time."""
+
+    needed: garbage.Needed
+    at_s: float
+
+
 class Replacement(ClientError):
     """The mirror now has another store, or is no longer a mirror."""
 
@@ -157,7 +166,7 @@ class MirrorCopier:
         self._pending_bytes = 0
         self._told = changelog_pb2.CopyReport()
         self._told_s = 0.0
-        self._garbage: dict[str, float] = {}  # key -> time since which the object has been garbage
+        self._earlier: _Use | None = None  # at the last collection of garbage
         self.blocks = self.bytes = self.there = 0
         self._lost: dict[str, BlockOutcome] = {}
         self._opening = threading.Lock()
@@ -403,16 +412,16 @@ class MirrorCopier:
         """Run a full scan and remove garbage. With large stores that takes long, so new slices are copied meanwhile."""
         with connect() as client:
             other = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
-            other._is_quiet, other._garbage = True, self._garbage
+            other._is_quiet, other._earlier = True, self._earlier
             try:
                 other.once()
                 self._lost = other._lost
                 if other._group == FIRST:
                     other.remove_garbage()
-            except (ClientError, ObjectStoreError) as error:
+            except (ClientError, ObjectStoreError, OSError) as error:
                 _log.warning("the check of the mirror's store failed; its garbage stays for now", why=str(error))
             finally:
-                self._garbage = other._garbage
+                self._earlier = other._earlier
                 other.close()
 
     def catch_up(self) -> bool:
@@ -437,27 +446,32 @@ class MirrorCopier:
     # --- garbage ---
 
     def remove_garbage(self) -> int:
-        """Remove the objects that no Raft group needs, and return their number. Raises ClientError, ObjectStoreError."""
+        """Remove the objects that no Raft group needs, now or at an earlier call, and return their number. Their names are kept
+        in a temporary file meanwhile. Raises ClientError, ObjectStoreError, OSError."""
         own = self._open(self._store)
         noted = mirror_store.prefixes(own)  # first, so that the volumes below include all that have these prefixes
         first, volumes = _needed_by_all(self._client)
+        latest = _Use(first, self._clock())
+        earlier = self._earlier = self._earlier or latest
+        if (age_s := latest.at_s - earlier.at_s) < DELAY_S:
+            return 0
+        before_s = time.time() - age_s - YOUNG_S
         places = list(filter(None, map(self._place_of, volumes)))
         destroyed = {prefix: noted[prefix] for prefix in noted.keys() - _sources(places).keys()}
-        leaked: dict[str, list[ObjectInfo]] = {}
-        for prefix, source in [*[(place.objects.prefix, place.source) for place in places], *destroyed.items()]:
-            try:
-                _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
-            except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
-                _log.warning("garbage stays in the mirror's store, because the source's fails", prefix=prefix, why=str(error))
-            else:
-                leaked[prefix] = list(garbage.find(own, prefix, lambda: first, YOUNG_S).leaked)
-        now_s = self._clock()
-        self._garbage = {info.key: self._garbage.get(info.key, now_s) for found in leaked.values() for info in found}
-        again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
         removed = 0
-        for prefix, found in leaked.items():
-            if due := [info for info in found if self._garbage[info.key] <= now_s - DELAY_S]:
-                removed += max([gone.objects for gone in garbage.remove(own, prefix, due, again)], default=0)
+        with tempfile.TemporaryFile("w+") as file:
+            leaked = LeakedFile(file)
+            for prefix, source in ({place.objects.prefix: place.source for place in places} | destroyed).items():
+                try:
+                    _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
+                except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
+                    _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
+                else:
+                    garbage.added_up(garbage.survey(own, prefix, earlier.needed, before_s, garbage.Keys()), leaked)
+            again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
+            for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
+                removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
+        self._earlier = latest
         if removed:
             _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
