@@ -693,7 +693,7 @@ class MirrorStatusReply(_message.Message):
     lost_blocks: _builtins.int
     """the source's store does not have them whole, so they cannot be copied"""
     data_trouble: _builtins.str
-    """why nothing is copied; empty = it is"""
+    """why nothing is copied, or the copies are in danger; empty = all is well"""
     epoch: _builtins.int
     """grows with each promotion; 0 = there was none"""
     replaced_by: _builtins.str
@@ -893,6 +893,26 @@ Global___ListMirrorsReply: _TypeAlias = ListMirrorsReply  # noqa: Y015
 class KnownMirror(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class LacksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     CLUSTER_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
@@ -907,6 +927,7 @@ class KnownMirror(_message.Message):
     IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
+    LACKS_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """admin addresses of its nodes"""
@@ -915,7 +936,7 @@ class KnownMirror(_message.Message):
     behind: _builtins.int
     """log entries"""
     lag_ms: _builtins.int
-    """the changes that it lacks were made within so long a time"""
+    """the changes that it lacks were made within so long a time; unless `heard`, that it may lack"""
     silent_ms: _builtins.int
     """since it was last heard by this leader, or else since that one leads"""
     heard: _builtins.bool
@@ -935,6 +956,10 @@ class KnownMirror(_message.Message):
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the volumes of which that store has all data up to `index`; "*" = all"""
 
+    @_builtins.property
+    def lacks(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """the exceptions to `covers`: for each volume, what the mirror lacks of it"""
+
     def __init__(
         self,
         *,
@@ -952,10 +977,11 @@ class KnownMirror(_message.Message):
         in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
+        lacks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "heard", b"heard", "in_part", b"in_part", "index", b"index", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "heard", b"heard", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1015,6 +1041,7 @@ class ReportRequest(_message.Message):
     IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     index: _builtins.int
@@ -1033,6 +1060,10 @@ class ReportRequest(_message.Message):
     own_store: _builtins.bool
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in CopyReport"""
+
     def __init__(
         self,
         *,
@@ -1048,10 +1079,11 @@ class ReportRequest(_message.Message):
         in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "of", b"of", "own_store", b"own_store", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1319,6 +1351,7 @@ class CopyReport(_message.Message):
     PENDING_BYTES_FIELD_NUMBER: _builtins.int
     LOST_BLOCKS_FIELD_NUMBER: _builtins.int
     TROUBLE_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     store: _builtins.str
     """refused when the mirror has another one by now"""
     data_index: _builtins.int
@@ -1327,6 +1360,10 @@ class CopyReport(_message.Message):
     pending_bytes: _builtins.int
     lost_blocks: _builtins.int
     trouble: _builtins.str
+    @_builtins.property
+    def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """with `data_index`: the volumes of which the store lacks blocks all the same; 0 = all"""
+
     def __init__(
         self,
         *,
@@ -1336,10 +1373,11 @@ class CopyReport(_message.Message):
         pending_bytes: _builtins.int = ...,
         lost_blocks: _builtins.int = ...,
         trouble: _builtins.str = ...,
+        incomplete: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_ns", b"data_ns", "lost_blocks", b"lost_blocks", "pending_bytes", b"pending_bytes", "store", b"store", "trouble", b"trouble"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_index", b"data_index", "data_ns", b"data_ns", "incomplete", b"incomplete", "lost_blocks", b"lost_blocks", "pending_bytes", b"pending_bytes", "store", b"store", "trouble", b"trouble"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

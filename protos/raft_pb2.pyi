@@ -1100,6 +1100,7 @@ class MirrorStore(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     NOW_NS_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """empty = it has none"""
     index: _builtins.int
@@ -1110,6 +1111,12 @@ class MirrorStore(_message.Message):
     def only(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of a new store: whose data it gets: VOLUME, or VOLUME/INODE for what is below a directory;"""
 
+    @_builtins.property
+    def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """none = all
+        the volumes of which it lacks blocks all the same; 0 = all
+        """
+
     def __init__(
         self,
         *,
@@ -1117,10 +1124,11 @@ class MirrorStore(_message.Message):
         index: _builtins.int = ...,
         now_ns: _builtins.int = ...,
         only: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "now_ns", b"now_ns", "only", b"only", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["incomplete", b"incomplete", "index", b"index", "now_ns", b"now_ns", "only", b"only", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1167,6 +1175,7 @@ class NoteMirror(_message.Message):
     IN_PART_FIELD_NUMBER: _builtins.int
     OWN_STORE_FIELD_NUMBER: _builtins.int
     COVERS_FIELD_NUMBER: _builtins.int
+    INCOMPLETE_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     source: _builtins.str
     """its id, and the admin addresses of its nodes"""
@@ -1181,6 +1190,10 @@ class NoteMirror(_message.Message):
     own_store: _builtins.bool
     @_builtins.property
     def covers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def incomplete(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in MirrorStore"""
+
     def __init__(
         self,
         *,
@@ -1194,10 +1207,11 @@ class NoteMirror(_message.Message):
         in_part: _builtins.bool = ...,
         own_store: _builtins.bool = ...,
         covers: _abc.Iterable[_builtins.str] | None = ...,
+        incomplete: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "cluster", b"cluster", "covers", b"covers", "in_part", b"in_part", "incomplete", b"incomplete", "index", b"index", "node", b"node", "now_ns", b"now_ns", "own_store", b"own_store", "site", b"site", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -111,6 +111,7 @@ class MirrorStore:
     index: int = 0
     now_ns: int = 0
     only: tuple[str, ...] = ()  # for a new store: the volumes whose data is copied to it; empty = all
+    incomplete: tuple[int, ...] = ()  # as in claims.Holdings
 
 
 @value
@@ -136,6 +137,7 @@ class NoteMirror:
     in_part: bool = False
     own_store: bool = False
     covers: tuple[str, ...] = ()
+    incomplete: tuple[int, ...] = ()
 
 
 @value

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from keelfs.metaserver.leader.leader_state import LeaderState
     from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.server import Server
-    from keelfs.protos import admin_pb2, report_pb2
+    from keelfs.protos import admin_pb2, changelog_pb2, report_pb2
 
 _KINDS: Final = {QUOTA_DIRECTORY: "directory", QUOTA_USER: "user", QUOTA_GROUP: "group"}
 
@@ -163,14 +163,14 @@ async def _volumes(server: Server) -> _Figures | None:
     if (state := server.leader_state) is None:
         return None
     figures: _Figures = defaultdict(lambda: defaultdict(list))
-    labels, backups, covers = server.resources.totals.labels, _backups(server), _covers(state)
+    labels, backups, mirrors = server.resources.totals.labels, _backups(server), _known_mirrors(state)
     async for volume in paced([one for one in reads.volumes(server.store) if not one.destroyed]):
         label = labels.get(volume.id, OTHER)
         for name, value in _figures(server, volume).items():
             if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
                 figures[name][label].append(value)
         if backups is not None and volume.is_live:
-            found = _protection(state, volume, backups, covers)
+            found = _protection(state, volume, backups, mirrors)
             for name, value in found.items():
                 figures[name][label].append(value)
             for loss in ("servers", "site"):
@@ -203,15 +203,15 @@ def _backups(server: Server) -> admin_pb2.BackupStatus | None:
     return backup_admin.status_of(server.resources, state) if state is not None and state.owns_data() else None
 
 
-def _covers(state: LeaderState) -> Mapping[str, site_loss.Cover]:
+def _known_mirrors(state: LeaderState) -> list[changelog_pb2.KnownMirror]:
     try:
-        return site_loss.covers(state.mirroring.followed_by.described())
+        return list(state.mirroring.followed_by.described())
     except CorruptState:
-        return {}
+        return []
 
 
 def _protection(
-    state: LeaderState, volume: Volume, backups: admin_pb2.BackupStatus, covers: Mapping[str, site_loss.Cover]
+    state: LeaderState, volume: Volume, backups: admin_pb2.BackupStatus, mirrors: Sequence[changelog_pb2.KnownMirror]
 ) -> dict[str, float]:
     earlier = backup_admin.of_volume(state, volume)
     found: dict[str, float] = {"failing": bool(backups.error or earlier.error)}
@@ -219,7 +219,7 @@ def _protection(
         found["earlier"] = earlier.last_s
     if backups.has_state:
         found["servers"] = backups.lag_ms / 1000
-    if (cover := site_loss.best_cover(covers, volume.name)) is not None:
+    if (cover := site_loss.best_cover(mirrors, volume.name)) is not None and cover.lacks_s is not None:
         found["site"] = cover.lacks_s
     return found
 

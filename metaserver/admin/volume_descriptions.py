@@ -46,7 +46,7 @@ class VolumeDescriber:
             told.slices_doomed = self._doomed[volume.id]
         if (held := self._quarantines.get(volume.id)) is not None:
             told.quarantine.CopyFrom(status.told_quarantine(volume.name, held))
-        if (move := self._move(volume)) is not moves.NEVER_MOVED:
+        if (move := self._move(volume)).was_attempted:
             told.moves, told.owner = move.moves, move.owner_id(self._cluster)
         if self._group:
             told.outdated = catalog.is_listed_elsewhere(txn, volume.name, self._group)

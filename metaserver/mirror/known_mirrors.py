@@ -18,9 +18,10 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core import machine
-from keelfs.core.cluster import claims
+from keelfs.core import machine, reads
+from keelfs.core.cluster import claims, moves
 from keelfs.core.cluster.claims import NOTHING, Holdings, MirrorClaim
+from keelfs.core.data import sources
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
@@ -97,6 +98,8 @@ class Mirrors:
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
+        if cluster in self._heard and index < self._heard[cluster].index:  # during its first copy, it reported metadata only
+            self._complete_s.pop(cluster, None)
         self._heard[cluster] = _Heard(index, has_ns, self._clock(), through)
         if complete:
             self._complete_s[cluster] = self._clock()
@@ -138,8 +141,11 @@ class Mirrors:
             told = _described(self._txn, known, self._last_record())
             if not told.heard:
                 told.silent_ms = int((now_s - self._began_s) * 1000)
+                if not told.announced:  # it may have been gone since the report that was logged
+                    told.lag_ms = max(told.lag_ms, (self._writes.now_ns - known.has_ns) // 1_000_000)
             if known.cluster in self._complete_s:  # the idle time before the first change that it lacks is no lag
                 told.lag_ms = min(told.lag_ms, int((now_s - self._complete_s[known.cluster]) * 1000))
+            told.lacks.update(_lacks(self._txn, known))
             yield told
 
     def needed_ns(self) -> int | None:
@@ -179,7 +185,7 @@ def _noted(claim: MirrorClaim) -> MirrorProgress:
 
 
 def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb2.KnownMirror:
-    behind = max(newest - known.index, 0)
+    behind, held = max(newest - known.index, 0), known.holdings
     return changelog_pb2.KnownMirror(
         cluster=known.cluster,
         source=known.source,
@@ -190,5 +196,24 @@ def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb
         heard=known.silent_s is not None,
         through=known.through,
         lapsed=known.lapsed,
-        **known.holdings._replace(site=known.holdings.site or known.cluster)._asdict(),
+        site=held.site or known.cluster,
+        announced=held.announced,
+        in_part=held.in_part,
+        own_store=held.own_store,
+        covers=held.covers,
     )
+
+
+def _lacks(txn: ReadTxn, known: MirrorProgress) -> Iterator[tuple[str, str]]:
+    """The volumes that a mirror copies, and of which it lacks more than the latest changes, each with what it lacks."""
+    covers, incomplete = set(known.holdings.covers), set(known.holdings.incomplete)
+    arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > known.has_ns} if covers else set()
+    for volume in reads.volumes(txn) if covers else ():
+        if not volume.is_live or not covers & {claims.ALL, volume.name}:
+            continue
+        if volume.id in arriving:
+            yield volume.name, "has not copied this volume yet"
+        elif incomplete & {claims.EVERY_VOLUME, volume.id}:
+            yield volume.name, "lacks blocks, or may lose them; run `keelfs mirror status` there"
+        elif sources.has_any(volume.settings_json):
+            yield volume.name, "lacks the data that was imported in place"

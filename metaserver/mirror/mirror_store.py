@@ -1,9 +1,9 @@
 """Tracks the copying of file data to a mirror's own store: which slices are new, and how far the copying has come.
 
 A separate process copies the data (keelfs/admin/stores/mirror_copying.py). It is started here and ends with the leadership.
-It asks
-first for all slices in use, and then repeatedly for new ones. These are kept in memory, up to a limit. A process that asks too
-late, or asks a new leader, must list everything again. The same applies when a directory is moved to where data is copied.
+It asks first for all slices in use, and then repeatedly for new ones. These are kept in memory, up to a limit. A process that
+asks too late, or asks a new leader, must list everything again. The same applies when a directory is moved to where data is
+copied.
 
 The progress of the copying is in the log (core/mirror.py), so that the next leader and the source know it. Pending data is only
 reported, not logged.
@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import footprint, keys
-from keelfs.core.cluster import catalog, chosen, mirror
+from keelfs.core.cluster import catalog, chosen, claims, mirror
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.entry import Item, Result
@@ -174,8 +174,10 @@ class Copying:
         at = mirror.find(self._txn)
         if at is None or at.store is None or at.store.url != told.store:
             raise FsError(errno.ESTALE, "the mirror's store was changed")
-        if told.data_index and (not at.store.whole or told.data_index > at.store.index):
-            await self._propose(ops.MirrorStore(told.store, told.data_index, told.data_ns))
+        incomplete = tuple(told.incomplete) if len(told.incomplete) <= claims.COVERS_MAX else (claims.EVERY_VOLUME,)
+        progress = ops.MirrorStore(told.store, told.data_index, told.data_ns, incomplete=incomplete)
+        if told.data_index and at.store.is_changed_by(progress):
+            await self._propose(progress)
         self._told = told
 
     async def set_store(self, url: str, only: tuple[str, ...] = ()) -> None:

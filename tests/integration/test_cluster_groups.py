@@ -19,7 +19,7 @@ from keelfs.admin.stores import mirror_copying
 from keelfs.admin.stores.mirror_copying import MirrorCopier
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
-from keelfs.metaserver.mirror.site_loss import best_cover, covers
+from keelfs.metaserver.mirror.site_loss import best_cover
 from tests.cluster import Cluster, keelfs
 from tests.keelfs.test_cli_groups import create, listed, volumes
 from tests.waiting import DEADLINE_S, wait_for
@@ -303,7 +303,7 @@ def test_a_mirror_with_its_own_store_has_all_files_of_all_groups_when_the_source
             with source.admin() as client:
                 view = cluster_view.look_at_groups(client.addresses, source.connect)
             assert not cluster_view.judge(view).problems
-            assert all(best_cover(covers(one.mirrors), "moved") for one in view.groups)
+            assert all(best_cover(one.mirrors, "moved") for one in view.groups)
 
             with mirror.admin() as client, closing(MirrorCopier(client, pace=Pace(0))) as copier:
                 copier.once()

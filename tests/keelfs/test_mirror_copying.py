@@ -17,7 +17,8 @@ from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
 from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
 from keelfs.base.rate import Pace
-from keelfs.objects import block, ownership, sharing
+from keelfs.core.cluster.claims import EVERY_VOLUME
+from keelfs.objects import block, ownership, policies, sharing
 from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Kind, Needed, SliceSet
 from keelfs.objects.layout import block_size, object_key
@@ -183,6 +184,45 @@ def test_damage_at_the_source_is_told_and_not_copied(mirror: Mirror) -> None:
     assert done.lost == (object_key("v", 2, 0, 20), object_key("v", 3, 0, 30))
     assert [info.key for info in mirror.own.list("v/")] == [object_key("v", 1, 0, 10)]
     assert (mirror.reports[-1].lost_blocks, mirror.reports[-1].data_index) == (2, mirror.index)
+
+
+def test_a_volume_is_incomplete_from_the_loss_of_a_new_block_until_a_check_finds_it(mirror: Mirror) -> None:
+    mirror.write(1, 10)
+    worker = mirror.worker()
+    worker.once()
+    mirror.write(2, 20)
+    mirror.source.delete([object_key("v", 2, 0, 20)])
+    assert worker.catch_up()
+    assert (mirror.reports[-1].data_index, mirror.reports[-1].incomplete) == (mirror.index, [mirror.id])
+    mirror.write(2, 20)
+    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    assert worker.catch_up()
+    assert not mirror.reports[-1].incomplete
+
+
+def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_a_block(*_: Any, **__: Any) -> list[policies.Finding]:
+        mirror.write(2, 20, damaged=True)
+        assert worker.catch_up()
+        return []
+
+    worker = mirror.worker()
+    worker.once()
+    monkeypatch.setattr(policies, "check", lose_a_block)  # the last step of a full scan
+    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    assert worker.catch_up()
+    assert mirror.reports[-1].incomplete == [mirror.id]
+
+
+def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = mirror.worker()
+    worker.once()
+    rules = {mirror.own.url: [policies.Finding(True, "a rule deletes objects")]}
+    monkeypatch.setattr(policies, "check", lambda url, prefixes: rules.pop(url, []))
+    for expected in (("a rule deletes objects", [EVERY_VOLUME]), ("", [])):
+        worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+        assert worker.catch_up()
+        assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == expected
 
 
 def test_more_than_fits_into_one_look(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:

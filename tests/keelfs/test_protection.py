@@ -42,6 +42,13 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ((mirror(silent_ms=7200_000),), "the last 2 hours", "the mirror has been silent for 2 hours"),
         ((mirror(lag_ms=7200_000),), "the last 2 hours", "the mirror is 2 hours behind"),
         ((mirror(silent_ms=7200_000), mirror(lag_ms=5000)), "the last 5 s", ""),
+        ((mirror(lacks={"v": "lacks blocks"}),), "what the mirror lacks", "the mirror lacks blocks"),
+        ((mirror(lacks={"v": "lacks blocks"}), mirror(lag_ms=5000, lacks={"w": "lacks blocks"})), "the last 5 s", ""),
+        (
+            (mirror(heard=False, lag_ms=7200_000),),
+            "the last 2 hours",
+            "the mirror has not reported to this leader yet, and may be 2 hours behind",
+        ),
     ],
 )
 def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:

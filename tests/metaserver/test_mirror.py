@@ -386,6 +386,8 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         told = await status()
         assert (told.store, told.data_index, told.pending_bytes) == ("file:///own", index, 7)
         await equal(source, copy)  # all of this is in the mirror's own key
+        await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, incomplete=[1]))
+        await until(lambda: any("vol" in one.lacks for one in source.server.leader_state.mirroring.followed_by.described()))
 
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()

@@ -9,8 +9,11 @@ from keelfs.core import entry as ops
 from keelfs.core.cluster import claims
 from keelfs.core.entry import Entry, Item
 from keelfs.core.errors import FsError
+from keelfs.metaserver.mirror import site_loss
 from keelfs.metaserver.mirror.known_mirrors import GRACE_S, NOTE_S, Mirrors
+from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.store.memory_store import MemoryStore
+from keelfs.protos.dump_pb2 import Batch, Node
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 HOUR = 3600
@@ -40,6 +43,21 @@ class Source:
     async def call(self, op, *, can_wait=False):
         self.notes += type(op) is ops.NoteMirror
         return self.apply(op)
+
+    @property
+    def now_ns(self):
+        return int(self.now_s * 10**9)
+
+    def create(self, name, settings="{}"):
+        return self.apply(ops.CreateVolume(name, settings, 0, 0, 0o777)).first
+
+    async def hear_all(self, index=0, at_s=0, **held):
+        """A mirror whose own store gets all volumes, and has their data up to this entry, or else up to the last."""
+        holdings = claims.Holdings(own_store=True, covers=(claims.ALL,))._replace(**held)
+        await self.mirrors.report("m", "host:1", index or self.index, int((at_s or self.now_s) * 10**9), held=holdings)
+
+    def loss_s(self, volume):
+        return site_loss.best_cover(self.mirrors.described(), volume).lacks_s
 
     def write(self):
         self.apply(ops.LeaseIds(ops.LEASE_INODES, 1))
@@ -148,6 +166,60 @@ async def test_the_idle_time_before_a_change_is_no_lag():
     source.now_s += 2
     source.write()
     assert [one.lag_ms for one in source.mirrors.described()] == [2000]
+
+
+async def test_a_new_leader_does_not_take_a_dead_mirror_for_a_current_one():
+    source = Source()
+    source.create("v")
+    await source.hear_all()
+    source.now_s += 168 * HOUR
+    source.begin()
+    source.now_s += 3
+    assert source.loss_s("v") >= 168 * HOUR
+    await source.hear_all()
+    assert source.loss_s("v") == 0
+
+
+async def test_the_changes_during_a_mirrors_first_copy_count_as_missing():
+    source = Source()
+    source.create("v")
+    began = source.index, source.now_s
+    source.now_s += HOUR
+    source.write()
+    await source.hear_all(covers=())  # it has all metadata
+    source.now_s += 1
+    await source.hear_all(*began)
+    assert source.loss_s("v") >= HOUR
+
+
+async def test_a_loaded_volume_is_covered_only_once_the_mirror_has_its_data():
+    source = Source()
+    source.create("v")
+    volume = source.apply(ops.BeginLoad("loaded", "{}", "dump", 10, ())).first
+    assert not source.apply(log_format.load_nodes(volume, 0, Batch(nodes=[Node(mode=0o40755)]).SerializeToString())).errno
+    await source.hear_all()
+    before = source.index, source.now_s
+    source.now_s += 5
+    assert not source.apply(ops.FinishLoad(volume, 1, 1)).errno
+    await source.hear_all(*before)
+    assert (source.loss_s("v"), source.loss_s("loaded")) == (pytest.approx(5, abs=0.01), None)
+    await source.hear_all()
+    assert source.loss_s("loaded") == 0
+    while source.store.get(keys.volume(volume)) is not None:
+        assert not source.apply(ops.DestroyVolume(volume, 10)).errno
+    assert source.store.get(keys.move(volume)) is None
+
+
+async def test_a_mirror_does_not_cover_lost_blocks_or_data_that_was_imported_in_place():
+    source = Source()
+    source.create("sound")
+    source.create("imported", '{"store": "s3://b", "sources": ["s3://lake/p"]}')
+    await source.hear_all(incomplete=(source.create("damaged"),))
+    assert [source.loss_s(name) is None for name in ("sound", "imported", "damaged")] == [False, True, True]
+    source.begin()
+    assert source.loss_s("damaged") is None
+    await source.hear_all(incomplete=(claims.EVERY_VOLUME,))
+    assert source.loss_s("sound") is None
 
 
 @pytest.mark.parametrize("covers", [("a",) * (claims.COVERS_MAX + 1), ("a" * 65,), ("\0",)])

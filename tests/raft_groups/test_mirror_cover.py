@@ -18,7 +18,7 @@ from keelfs.admin.volume import relocation
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.dashboard import advice
-from keelfs.metaserver.mirror.site_loss import best_cover, covers
+from keelfs.metaserver.mirror.site_loss import best_cover
 from keelfs.protos.changelog_pb2 import KnownMirror, MirrorStatusReply, ReportRequest
 from tests.raft_groups.in_process import Groups, groups
 
@@ -58,7 +58,7 @@ async def test_a_mirror_that_lacks_a_group_is_a_problem_of_the_source(tmp_path: 
         await cluster.start(1)  # the next leader knows it too
         view = await view_of(cluster)
         assert lacking(view) == []
-        assert [best_cover(covers(one.mirrors), "a") is not None for one in view.groups] == [True, False]
+        assert [best_cover(one.mirrors, "a") is not None for one in view.groups] == [True, False]
 
         view.others[0].mirrors[0].silent_ms = MIRROR_LAG_MAX_MS + 1
         assert lacking(view) == [("far", "Raft group 2")]
@@ -82,8 +82,8 @@ def test_the_best_cover_is_the_closest_mirror_with_all_data_of_the_volume() -> N
         KnownMirror(cluster="all", own_store=True, covers=["*"], lag_ms=9000),
         KnownMirror(cluster="one", own_store=True, covers=["a"], lag_ms=1500),
     )
-    assert [best_cover(covers(mirrors), name) for name in "ab"] == [(mirrors[3], 1.5), (mirrors[2], 9.0)]
-    assert best_cover(covers(mirrors[:2]), "a") is None
+    assert [best_cover(mirrors, name) for name in "ab"] == [(mirrors[3], 1.5), (mirrors[2], 9.0)]
+    assert best_cover(mirrors[:2], "a") is None
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import Group, Place
+from keelfs.core.cluster.claims import Holdings
 from keelfs.core.cluster.moves import Phase
 from keelfs.core.entry import KeyChange, Repair
 from keelfs.core.ops.repair import digest
@@ -59,14 +60,18 @@ async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it
         assert source.leader_state is not None
         assert target.leader_state is not None
         departures, mirrors = source.leader_state.moving.departures, target.leader_state.mirroring.followed_by
-        await mirrors.report("mirror", "far:1", target.store.index_applied, target.leader_state.writes.now_ns)
+        before, held = (target.store.index_applied, target.leader_state.writes.now_ns), Holdings(own_store=True, covers=("*",))
+        await mirrors.report("mirror", "far:1", *before, held=held)
         await cluster.admin(lambda client: client.move_volume("a", 2))
         await until(lambda: volume not in departures or "mirror of the target" in departures[volume].trouble)
         assert moves.find(source.store, volume).phase is Phase.HANDED_OVER
         async with cluster.mounted("a"):
             pass
+        await mirrors.report("mirror", "far:1", *before, held=held)
+        assert [dict(one.lacks) for one in mirrors.described()] == [{"a": "has not copied this volume yet"}]
         since = moves.find(target.store, volume).since
-        await mirrors.report("mirror", "far:1", since, target.leader_state.writes.now_ns)
+        await mirrors.report("mirror", "far:1", since, target.leader_state.writes.now_ns, held=held)
+        assert not any(one.lacks for one in mirrors.described())
         await until(lambda: moves.find(source.store, volume).phase is Phase.GONE)
 
 

@@ -484,5 +484,5 @@ def of_mirror(mirror: changelog_pb2.MirrorStatusReply) -> Problem | None:
         return None
     text = f"is {age_text(behind_ms // 1000)} behind its source"
     if mirror.trouble or mirror.data_trouble:
-        text = "does not follow its source" if mirror.trouble else "does not copy its source's data"
+        text = "does not follow its source" if mirror.trouble else "cannot keep a copy of its source's data"
     return Problem(Kind.MIRROR_BEHIND, "", f"this mirror {text}", "see the details with `keelfs mirror status`")

@@ -9,7 +9,7 @@ no problem. One that is silent or far behind is a warning.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -40,9 +40,9 @@ class GroupBackups:
 @dataclass(frozen=True, slots=True)
 class VolumeProtection:
     """`server_loss_s`: the backups lack the changes of so many last seconds; None: perhaps all. `site_loss_s`: the same for the
-    best `mirror` that has a store of its own; None: there is none. The ages are in seconds, and None if there was no rehearsal,
-    or no earlier backup. `interval_s`: between earlier backups; 0: none are made. `error`: what is wrong with the backups.
-    `mirror_note`: what is wrong with that mirror, or limits its use."""
+    best `mirror` that has a store of its own; None: there is none, or it lacks older data too. The ages are in seconds, and
+    None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0: none are made. `error`: what
+    is wrong with the backups. `mirror_note`: what is wrong with that mirror, or limits its use."""
 
     volume: str
     store: str
@@ -65,6 +65,8 @@ class VolumeProtection:
     def site_loss_text(self) -> str:
         if self.site_loss_s is not None:
             return _loss_text(self.site_loss_s)
+        if self.mirror:
+            return "what the mirror lacks"
         return "everything, if the store is at the site" if self.store else "everything"
 
     @property
@@ -93,16 +95,17 @@ def of_status(status: admin_pb2.StatusReply) -> GroupBackups | None:
     return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9)
 
 
-def of_volumes(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) -> Iterator[VolumeProtection]:
-    status, covers = group.status, site_loss.covers(mirrors)
+def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]) -> Iterator[VolumeProtection]:
+    status = group.status
     error = next((brief for brief, _ in _group_problems(group)), "")
     loss_s = status.lag_ms / 1000 if status.has_state else None
     for one in group.volumes:
         ages = [max(group.now_s - then_s, 0) if then_s else None for then_s in (status.rehearsed_s, one.last_s)]
         found = VolumeProtection(one.volume, status.store, loss_s, ages[0], ages[1], one.interval_s, error or one.error)
-        if (cover := site_loss.best_cover(covers, one.volume)) is not None:
-            late = _lateness(cover.mirror)
-            note = f"the mirror {late}" if late else "the mirror cannot be promoted, only dumped" * cover.mirror.in_part
+        if (cover := site_loss.best_cover(mirrors, one.volume)) is not None:
+            in_part = "cannot be promoted, only dumped" * cover.mirror.in_part
+            faults = (_lateness(cover.mirror) or in_part, cover.mirror.lacks.get(one.volume, ""))
+            note = "; ".join(f"the mirror {fault}" for fault in faults if fault)
             found = replace(found, site_loss_s=cover.lacks_s, mirror=cover.mirror.cluster, mirror_note=note)
         yield found
 
@@ -110,7 +113,9 @@ def of_volumes(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]
 def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
     if (silent_s := mirror.silent_ms // 1000) > MIRROR_SILENT_MAX_S:
         return f"has been silent for {'' if mirror.heard else 'at least '}{age_text(silent_s)}"
-    return f"is {age_text(mirror.lag_ms // 1000)} behind" if mirror.lag_ms // 1000 > MIRROR_LACKS_MAX_S else ""
+    if (lag_s := mirror.lag_ms // 1000) > MIRROR_LACKS_MAX_S:
+        return f"{'is' if mirror.heard else 'has not reported to this leader yet, and may be'} {age_text(lag_s)} behind"
+    return ""
 
 
 def problems(group: GroupBackups) -> Iterator[Problem]:

@@ -7,9 +7,10 @@ continues where the last one was killed.
 Rules
  - Oldest slices first. Each block is verified before it is stored, and skipped when it is there.
  - When everything that was in use at some index of the source is there, the mirror is told that index.
- - Objects that the source's store lacks or has damaged cannot be copied. They are counted and delay nothing else. If the
-   metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A store that has nothing of the
-   volume, such as an empty mountpoint, is not the source's, and counts as failed.
+ - Objects that the source's store lacks or has damaged cannot be copied. They delay nothing else, but their volumes are
+   reported as incomplete. If the metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A
+   store that has nothing of the volume, such as an empty mountpoint, is not the source's, and counts as failed.
+ - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
@@ -25,6 +26,7 @@ import os
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
@@ -39,10 +41,10 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.core.cluster import chosen
+from keelfs.core.cluster import chosen, claims
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Part
-from keelfs.objects import garbage, ownership, sharing
+from keelfs.objects import garbage, ownership, policies, sharing
 from keelfs.objects.block import BlockId
 from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.garbage import SliceSet
@@ -119,6 +121,14 @@ class Copied(NamedTuple):
         return total
 
 
+class _Check(NamedTuple):
+    """The result of a full scan in the background. `lost_before`: the blocks that counted as lost when it began."""
+
+    lost_before: frozenset[str]
+    lost: dict[str, BlockOutcome]
+    hazard: str
+
+
 class _Use(NamedTuple):
     """The slices that all Raft groups needed at one time."""
 
@@ -169,6 +179,8 @@ class MirrorCopier:
         self._earlier: _Use | None = None  # at the last collection of garbage
         self.blocks = self.bytes = self.there = 0
         self._lost: dict[str, BlockOutcome] = {}
+        self._hazard = ""  # a policy of the mirror's bucket that destroys objects
+        self._checks: deque[_Check] = deque()  # from the thread of `look_again`
         self._opening = threading.Lock()
 
     @property
@@ -192,6 +204,7 @@ class MirrorCopier:
         for place in self._copied():  # after a promotion, volumes check these notes before they delete in this store
             for _, prefix in place.objects.prefixes():
                 self._insist(partial(self._share, place, prefix))
+        self._hazard = self._check_policies()
         self._position = first.position
         self._pending_bytes = 0
         self._report(first.index, first.now_ns)
@@ -233,6 +246,11 @@ class MirrorCopier:
         self._pending_bytes = pending_bytes
         self._copy(chosen)
         return Look(begin.position, index, now_ns, chosen[-1].number if len(chosen) < pending else 0)
+
+    def _check_policies(self) -> str:
+        """The first policy of the mirror's bucket that would destroy objects; empty if none is known."""
+        found = policies.check(self._store, prefixes=_sources(self._copied())) if self._store else []
+        return next((one.text for one in found if one.is_fatal), "")
 
     def _share(self, place: Place, prefix: str) -> None:
         _copy_notes(self._open(place.source), self._open(place.target), prefix)
@@ -384,7 +402,8 @@ class MirrorCopier:
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=self._trouble,
+            trouble=self._trouble or self._hazard,
+            incomplete=[claims.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
         )
         self._told_s = self._clock()
         if told != self._told:
@@ -414,8 +433,9 @@ class MirrorCopier:
             other = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
             other._is_quiet, other._earlier = True, self._earlier
             try:
+                lost_before = frozenset(self._lost)
                 other.once()
-                self._lost = other._lost
+                self._checks.append(_Check(lost_before, other._lost, other._hazard))
                 if other._group == FIRST:
                     other.remove_garbage()
             except (ClientError, ObjectStoreError, OSError) as error:
@@ -432,12 +452,15 @@ class MirrorCopier:
         if reply.missed:
             return False
         came = {one for one in map(Slice, reply.slices, reply.sizes, reply.volumes) if self._place(one.volume) is not None}
-        before = set(self._lost)
+        while self._checks:  # a scan does not know the blocks that were lost after it began
+            check = self._checks.popleft()
+            self._lost = {key: fate for key, fate in self._lost.items() if key not in check.lost_before} | check.lost
+            self._hazard = check.hazard
+        before = len(self._lost)
         self._pending_bytes = sum([one.size for one in came])
         self._copy(sorted(came))
-        for key in self._lost.keys() - before:
-            if self._lost[key].outcome is Outcome.MISSING:  # probably removed meanwhile; the next full scan will show it
-                del self._lost[key]
+        if len(self._lost) > before:
+            self._forget_removed()
         self._position = reply.position
         if reply.source_index:
             self._report(reply.source_index, reply.source_ns)

@@ -271,7 +271,8 @@ def copy(
 
 def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
     """A known mirror as JSON (schema in docs/reference/json.md)."""
-    return {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields} | {"covers": list(one.covers)}
+    found = {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields}
+    return found | {"covers": list(one.covers), "lacks": dict(one.lacks)}
 
 
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:

@@ -30,19 +30,23 @@ SOURCE_MAX: Final = 4096
 COVERS_MAX: Final = 1000
 #: In `Holdings.covers`.
 ALL: Final = "*"
+#: In `Holdings.incomplete`.
+EVERY_VOLUME: Final = 0
 _FIXED: Final = struct.Struct(">BQqq")
 
 
 class Holdings(NamedTuple):
     """What a mirror has of one Raft group. `site` identifies the mirror, and is the same in all its groups. `announced`: it is
     being created, and its server has not reported yet. `in_part`: it has the metadata of some volumes only. `covers`: the
-    volumes whose data is all in the mirror's own store."""
+    volumes whose data is copied to the mirror's own store. `incomplete`: the numbers of those of which that store lacks blocks
+    all the same, because they could not be copied."""
 
     site: str = ""
     announced: bool = False
     in_part: bool = False
     own_store: bool = False
     covers: tuple[str, ...] = ()
+    incomplete: tuple[int, ...] = ()
 
 
 NOTHING: Final = Holdings()
@@ -50,7 +54,7 @@ NOTHING: Final = Holdings()
 
 def holdings_in(told: Any) -> Holdings:
     """Those in an operation or message with the same fields."""
-    return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers))
+    return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers), tuple(told.incomplete))
 
 
 class MirrorClaim(NamedTuple):
@@ -86,8 +90,9 @@ def decode(key: bytes, value: bytes) -> MirrorClaim:
 @lru_cache(CLAIMS_MAX)  # each report reads all claims
 def _holdings(text: str) -> Holdings:
     """Raises ValueError, TypeError."""
-    site, announced, in_part, own_store, covers = json.loads(text)
-    return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), tuple(map(str, covers)))
+    site, announced, in_part, own_store, covers, incomplete = json.loads(text)
+    names, numbers = tuple(map(str, covers)), tuple(map(int, incomplete))
+    return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), names, numbers)
 
 
 def all_claims(txn: ReadTxn) -> Iterator[MirrorClaim]:
@@ -105,7 +110,8 @@ def check(cluster: str, source: str, node: str = "", holdings: Holdings = NOTHIN
     if node and not NAME.fullmatch(node):
         raise FsError(errno.EINVAL, "the name of the mirror's node is invalid")
     names = (holdings.site, *holdings.covers)
-    if len(holdings.covers) > COVERS_MAX or not all(len(n) <= CLUSTER_MAX and n.isascii() and n.isprintable() for n in names):
+    is_long = max(len(holdings.covers), len(holdings.incomplete)) > COVERS_MAX
+    if is_long or not all(len(n) <= CLUSTER_MAX and n.isascii() and n.isprintable() for n in names):
         raise FsError(errno.EINVAL, "the mirror's ID or its list of volumes is invalid")
 
 

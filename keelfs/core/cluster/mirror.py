@@ -53,17 +53,24 @@ _FIXED: Final = struct.Struct(f">BQ{DIGEST_BYTES}sq")
 class Store(NamedTuple):
     """A mirror's own object store. If it is `whole`, it has all data that the metadata referred to at source index `index`. If
     not, `index` is the mirror's position when it got the store, and the initial copy is not complete. `only` lists what is
-    copied: a volume (VOLUME) or the files below a directory (VOLUME/INODE, chosen.py); empty = everything."""
+    copied: a volume (VOLUME) or the files below a directory (VOLUME/INODE, chosen.py); empty = everything. `incomplete`: the
+    exceptions to `whole`, as in claims.Holdings."""
 
     url: str
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int  # the time of that record
     whole: bool = False
     only: tuple[str, ...] = ()
+    incomplete: tuple[int, ...] = ()
 
     def has(self, volume: str) -> bool:
         """Whether the store gets data of this volume."""
         return chosen.of_volume(self.only, volume) is not Part.NONE
+
+    def is_changed_by(self, progress: MirrorStore) -> bool:
+        """Whether a report of the copying says something new. The index never goes back."""
+        is_same = (progress.index, progress.incomplete) == (self.index, self.incomplete)
+        return not self.whole or (progress.index >= self.index and not is_same)
 
 
 class Mirror(NamedTuple):
@@ -102,7 +109,7 @@ def _fields(text: bytes) -> tuple[str, str, str, Store | None, str, tuple[int, .
     """Raises ValueError, TypeError, KeyError."""
     found = json.loads(text)
     store = found.get("store")
-    kept = None if store is None else Store._make([*store[:-1], tuple(store[-1])])
+    kept = None if store is None else Store._make([*store[:-2], *map(tuple, store[-2:])])
     volumes = tuple(found.get("volumes", ()))
     return found["cluster"], found["source"], found["halted"], kept, found.get("through", ""), volumes, found.get("site", "")
 
@@ -145,7 +152,8 @@ def holdings(txn: ReadTxn, at: Mirror) -> claims.Holdings:
             names = [codec.decode_volume(number, value).name for number, value in records if value is not None]
             covers = [name for name in names if chosen.of_volume(at.store.only, name) is Part.ALL]
     whole = [one for one in covers if "/" not in one][: claims.COVERS_MAX]
-    return claims.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
+    held = claims.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
+    return held if at.store is None else held._replace(incomplete=at.store.incomplete)
 
 
 def owner_of(txn: ReadTxn, volume: int, own: str) -> str:
@@ -259,10 +267,10 @@ def keep(txn: WriteTxn, op: MirrorStore) -> Result:
         store = Store(op.url, at.index, at.now_ns, only=op.only) if op.url else None
     elif at.store is None or at.store.url != op.url or op.index > at.index:
         raise FsError(errno.ESTALE, "the mirror's store was changed")
-    elif at.store.whole and op.index <= at.store.index:
+    elif not at.store.is_changed_by(op):
         return Result()
     else:
-        store = at.store._replace(index=op.index, now_ns=op.now_ns, whole=True)
+        store = at.store._replace(index=op.index, now_ns=op.now_ns, whole=True, incomplete=op.incomplete)
     txn.put(keys.MIRROR, encode(at._replace(store=store)))
     return Result(count=1)
 

@@ -1,4 +1,5 @@
-"""What a Raft group knows about the moves of a volume (docs/internals/moves.md). A volume that never began one has no record.
+"""What a Raft group knows about the moves of a volume (docs/internals/moves.md). A volume has no record until it begins one,
+unless it was loaded from a dump.
 
     source   HERE -> COPYING -> PAUSED -> HANDED_OVER -> LEAVING -> GONE       an abort: COPYING or PAUSED -> HERE
     target   GONE -> DISCARDING -> ARRIVING -> ARRIVED -> HERE                 an abort: ARRIVING -> DISCARDING -> GONE
@@ -52,7 +53,9 @@ class Move:
     """`group`: the other side of the last move. `batches`: how many the target has. `aborted`: the groups that may still have
     keys of an aborted move, each with the ticket that discards them; `why`: the reason of the last abort. `owner`: the cluster
     id under which the volume owns its objects, as long as it is in the Raft cluster `owner_in`. `since`: the log index at
-    which it arrived here. `dropped`: in hex, the last key whose note the target has dropped, while it drops them all."""
+    which it arrived here. `arrived_ns`: the steady time at which it arrived or its load ended; unlike an index, that still
+    holds after a restore or a promotion. `dropped`: in hex, the last key whose note the target has dropped, while it drops them
+    all."""
 
     phase: Phase = Phase.HERE
     moves: int = 0
@@ -65,10 +68,16 @@ class Move:
     owner: str = ""
     owner_in: str = ""
     dropped: str = ""
+    arrived_ns: int = 0
 
     @property
     def ticket(self) -> Ticket:
         return Ticket(self.moves, self.attempt)
+
+    @property
+    def was_attempted(self) -> bool:
+        """False if the record only says when the volume was loaded, or if there is none."""
+        return replace(self, arrived_ns=0) != NEVER_MOVED
 
     def owner_id(self, cluster: str) -> str:
         return self.owner if self.owner and self.owner_in == cluster else cluster
@@ -116,7 +125,8 @@ def decode(value: bytes) -> Move:
         if value[:1] != codec.MARK:
             raise ValueError("unknown format")
         move = Move(Phase(value[1]), **json.loads(value[2:]))
-        numbers = [*move.ticket, move.group, move.batches, move.since, *[number for one in move.aborted for number in one]]
+        numbers = [*move.ticket, move.group, move.batches, move.since, move.arrived_ns]
+        numbers += [number for one in move.aborted for number in one]
         if any(type(one) is not int for one in numbers) or {*map(type, (move.why, move.owner, move.owner_in))} != {str}:
             raise TypeError("a field has the wrong type")
         if len(bytes.fromhex(move.dropped)) > KEY_BYTES_MAX:

@@ -6,11 +6,20 @@ import errno
 from typing import Any, Final
 
 from keelfs.core.errors import FsError
+from keelfs.core.settings import parse_object
 
 SETTING: Final = "sources"
 SOURCES_MAX: Final = 64
 #: Another scheme needs a new format of the state (core/cluster/formats.py).
 _SCHEMES: Final = ("s3://", "gs://", "az://")
+
+
+def has_any(settings_json: str) -> bool:
+    """Whether a volume's files may refer to foreign objects. True also if settings that mention sources are damaged."""
+    try:
+        return f'"{SETTING}"' in settings_json and bool(parse_object(settings_json).get(SETTING))
+    except FsError:
+        return True
 
 
 def checked(settings: dict[str, Any]) -> dict[str, Any]:

@@ -120,6 +120,8 @@ def _finish(txn: WriteTxn, ctx: Context, volume: Volume) -> Result:
         txn.delete(keys.quarantine(volume.id))
     if txn.get(keys.snapshot_head(volume.id, catalog.ANYWHERE)) is not None:
         txn.delete(keys.snapshot_head(volume.id, catalog.ANYWHERE))
+    if (move := moves.find(txn, volume.id)).arrived_ns and not move.was_attempted:
+        txn.delete(keys.move(volume.id))
     txn.delete(keys.volume_name(volume.name))
     txn.delete(keys.volume(volume.id))
     return Result()

@@ -13,6 +13,7 @@ import errno
 import json
 
 from keelfs.core import codec, keys
+from keelfs.core.cluster import moves
 from keelfs.core.context import Context, load_known, load_volume
 from keelfs.core.entry import FinishLoad, Result
 from keelfs.core.errors import FsError
@@ -33,6 +34,7 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishLoad) -> Result:
         txn.delete(keys.load(op.volume))
         volume = _with_trash(txn, ctx, volume)
         txn.put(keys.volume(op.volume), codec.encode_volume(volume._replace(loading=False)))
+        moves.store(txn, op.volume, moves.Move(arrived_ns=ctx.entry_ns))
     return Result(inode=load_known(txn, volume.root))
 
 

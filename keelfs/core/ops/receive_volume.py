@@ -58,7 +58,7 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
     except CorruptState as damage:  # a quarantine of a volume that is away could never end
         raise FsError(errno.EINVAL, f"the keys of the move are invalid: {damage}") from damage
     if has_thawed := before.is_frozen != after.is_frozen:
-        after = replace(after, since=succession.log_index(txn, ctx))
+        after = replace(after, since=succession.log_index(txn, ctx), arrived_ns=ctx.entry_ns)
     if after != before:
         moves.store(buffer, op.volume, after)
     buffer.commit()
