@@ -1042,6 +1042,7 @@ class BackupStatus(_message.Message):
     REHEARSED_S_FIELD_NUMBER: _builtins.int
     REHEARSAL_ERROR_FIELD_NUMBER: _builtins.int
     REHEARSAL_WARNING_FIELD_NUMBER: _builtins.int
+    BELONG_IN_FIELD_NUMBER: _builtins.int
     archive: _builtins.str
     store: _builtins.str
     key_id: _builtins.str
@@ -1060,6 +1061,8 @@ class BackupStatus(_message.Message):
     """what a restore would lack"""
     rehearsal_warning: _builtins.str
     """what was not checked, or may do harm later"""
+    belong_in: _builtins.str
+    """as in BackupSettings"""
     def __init__(
         self,
         *,
@@ -1073,10 +1076,11 @@ class BackupStatus(_message.Message):
         rehearsed_s: _builtins.int = ...,
         rehearsal_error: _builtins.str = ...,
         rehearsal_warning: _builtins.str = ...,
+        belong_in: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "error", b"error", "has_state", b"has_state", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "error", b"error", "has_state", b"has_state", "key_id", b"key_id", "lag_ms", b"lag_ms", "rehearsal_error", b"rehearsal_error", "rehearsal_warning", b"rehearsal_warning", "rehearsed_s", b"rehearsed_s", "since_s", b"since_s", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2517,6 +2521,7 @@ class BackupSettings(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     GROUPS_BEHIND_FIELD_NUMBER: _builtins.int
     HAS_ENDED_FORMER_FIELD_NUMBER: _builtins.int
+    BELONG_IN_FIELD_NUMBER: _builtins.int
     is_set: _builtins.bool
     """they were set up, or turned off"""
     archive: _builtins.str
@@ -2524,6 +2529,8 @@ class BackupSettings(_message.Message):
     secret: _builtins.bytes
     has_ended_former: _builtins.bool
     """of SetBackups: the former archive was this cluster's, and says now that it has ended"""
+    belong_in: _builtins.str
+    """of GetBackups: a promoted mirror's own store, while its backups still go to its source's"""
     @_builtins.property
     def groups_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """of SetBackups: the Raft groups that have not confirmed the change"""
@@ -2537,10 +2544,11 @@ class BackupSettings(_message.Message):
         secret: _builtins.bytes = ...,
         groups_behind: _abc.Iterable[_builtins.int] | None = ...,
         has_ended_former: _builtins.bool = ...,
+        belong_in: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "groups_behind", b"groups_behind", "has_ended_former", b"has_ended_former", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "belong_in", b"belong_in", "groups_behind", b"groups_behind", "has_ended_former", b"has_ended_former", "is_set", b"is_set", "secret", b"secret", "store", b"store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -12,7 +12,7 @@ from typing import Final
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
-from keelfs.core.cluster import backups
+from keelfs.core.cluster import backups, mirror
 from keelfs.core.cluster.backups import BackupSettings
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -41,7 +41,9 @@ class BackupAdmin(AdminPortService):
     @answering
     async def GetBackups(self, request: admin_pb2.GetBackupsRequest, context: object) -> admin_pb2.BackupSettings:
         await self._current()
-        return _told(backups.settings(self._txn))
+        reply = _told(backups.settings(self._txn))
+        reply.belong_in = mirror.backups_belong_in(self._txn)
+        return reply
 
     @answering
     async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.BackupSettings:
@@ -163,7 +165,7 @@ def status_of(resources: ServerResources, leader_state: LeaderState) -> admin_pb
     if settings.store:
         told.archive, told.store, told.key_id = settings.archive, settings.store, key_id(settings.secret)
         told.since_s, told.lag_ms, told.error = settings.since_s, int(archiver.lag_s * 1000), archiver.error
-        told.has_state = archiver.timeline is not None
+        told.has_state, told.belong_in = archiver.timeline is not None, mirror.backups_belong_in(resources.store)
         told.rehearsed_s, told.rehearsal_error = last.at_s, last.error
         told.rehearsal_warning = leader_state.rehearsals.trouble or last.warning
     return told

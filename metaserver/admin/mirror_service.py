@@ -96,6 +96,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         leader_state, at = self._leader_state(), mirror.find(self._txn)
         follower = leader_state.mirroring.follower
         if at is None or follower is None:
+            if leader_state.owns_data() and mirror.backups_belong_in(self._txn) and (turn := succession.predecessor(self._txn)):
+                return changelog_pb2.PromoteReply(index=turn.index, epoch=turn.epoch)  # the command has more to do
             return await self._take_back(leader_state, force=request.force)
         if at.volumes:
             names = ", ".join(self._names(at)) or "volumes that are gone"

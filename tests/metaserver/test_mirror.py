@@ -17,6 +17,9 @@ from fake_cluster import cluster
 from mirrored import caught_up, copied, equal, mirror_stub, promote, sites
 from stream_peer import channel, ino_of, serving
 
+from keelfs.admin.node import protection
+from keelfs.base.errors import ClientError
+from keelfs.cli.commands import mirror as commands
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, quarantine, reads
 from keelfs.core.cluster import forks, mirror
@@ -26,9 +29,11 @@ from keelfs.core.ops.repair import digest
 from keelfs.metaserver.mirror import follower, progress_reports, promotion
 from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.replica import log_format
+from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
 from keelfs.protos.lease_times import LEASE_S
+from tests.backup.archived import ask
 from tests.waiting import let_pass_async, until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -399,6 +404,26 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         [volume] = (await admin.ListVolumes(admin_pb2.ListVolumesRequest())).volumes
         assert json.loads(volume.settings_json)["store"] == "file:///new"
         assert json.loads(volume.settings_json)["far_store"].startswith("file://")
+
+
+async def test_a_repeated_promotion_moves_the_backups_out_of_the_sources_store(tmp_path, monkeypatch):
+    old, own = (LocalDir(tmp_path / name).url for name in ("old", "own"))
+    async with sites(tmp_path, "copy") as (source, copy), mirror_stub(copy) as stub:
+        await ask(source, lambda client: client.set_backups(old, bytes(32)))
+        await equal(source, copy)
+        await stub.SetStore(changelog_pb2.SetStoreRequest(url=own))
+        await promote(copy, force=True)  # and the command is killed
+
+        def repeat(client):
+            [problem, *_] = protection.problems(protection.of_status(client.status()))
+            assert f"`keelfs mirror promote` again, which moves them to {own}" in problem.advice
+            monkeypatch.setattr(commands, "asked", lambda *_: contextlib.nullcontext(client))
+            commands.promote()
+            assert (client.status().backup.store, client.status().backup.belong_in) == (own, "")
+            with pytest.raises(ClientError, match="accepts writes already"):
+                commands.promote()
+
+        await ask(copy, repeat)
 
 
 async def test_the_other_mirrors_learn_where_the_new_owner_has_its_data(tmp_path):

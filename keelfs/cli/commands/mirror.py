@@ -343,12 +343,11 @@ def promote(
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
             _claim_objects(client.of_group(group), force=force)
-        if reply.store:
-            _back_up_here(client, reply.store)
+        _back_up_here(client)
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
         return
-    if not reply.mirrors:
+    if reply.replaced_by and not reply.mirrors:
         say(f"the cluster owns its data again (epoch {done.epoch})")
         return
     kept = (
@@ -357,18 +356,16 @@ def promote(
     say(f"the cluster owns its data now (epoch {done.epoch}), with {kept}")
 
 
-def _back_up_here(client: AdminClient, store: str) -> None:
+def _back_up_here(client: AdminClient) -> None:
     """Move the backups to the mirror's own store, because the source's may be lost with its site. The recovery key stays."""
     from keelfs.admin.stores import backup_setup
 
     try:
-        if (settings := client.backup_settings()).store:
-            backup_setup.change(client, store, settings.secret, say)
-            say(f"its backups go to {store} now, with the same recovery key")
+        if (settings := client.backup_settings()).belong_in:
+            backup_setup.change(client, settings.belong_in, settings.secret, say)
+            say(f"its backups go to {settings.belong_in} now, with the same recovery key")
     except ClientError as error:
-        say(
-            f"warning: its backups still go to the source's store: {error}. Run: {command('backup', 'setup', '--store', store)}"
-        )
+        say(f"warning: its backups may still go to the source's store: {error}. Repeat this command")
 
 
 def _claim_objects(client: AdminClient, *, force: bool) -> None:

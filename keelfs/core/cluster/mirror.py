@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
-from keelfs.core.cluster import chosen, claims, forks, moves, succession
+from keelfs.core.cluster import backups, chosen, claims, forks, moves, succession
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
@@ -301,6 +301,8 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     turn = succession.Handover(
         epoch, at.cluster, op.source or at.source, at.index, at.digest.hex(), index, own=op.cluster, ahead=ahead
     )
+    if op.store:
+        turn = replace(turn, store=op.store, backups=_place_of_backups(txn, unless_in=op.store))
     txn.delete(keys.MIRROR)
     txn.put(keys.EPOCH, succession.encode(turn))
     if txn.get(keys.mirrored_by(op.cluster)) is not None:
@@ -310,6 +312,23 @@ def end(txn: WriteTxn, ctx: Context, op: EndMirror) -> Result:
     if op.store:  # from the operation, not from the mirror's key, which differs between mirrors
         _move_in(txn, op)
     return Result(first=epoch, count=1)
+
+
+def backups_belong_in(txn: ReadTxn) -> str:
+    """The own store of a promoted mirror, as long as its backups go where its source had them; otherwise empty. That place may
+    be lost with the source's site, and only a command can move them."""
+    try:
+        turn = succession.predecessor(txn)
+    except CorruptState:
+        return ""
+    return turn.store if turn is not None and turn.backups and turn.backups == _place_of_backups(txn) else ""
+
+
+def _place_of_backups(txn: ReadTxn, unless_in: str = "") -> str:
+    """Their archive and store. Empty if there are none, or their settings are damaged."""
+    if not backups.archive_id(txn) or (found := backups.settings(txn)) is None or found.store == unless_in:
+        return ""
+    return f"{found.archive} {found.store}"
 
 
 def _take_back(txn: WriteTxn, ctx: Context, fence: succession.Handover, op: EndMirror) -> Result:

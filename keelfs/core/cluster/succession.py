@@ -51,6 +51,8 @@ class Handover:
     clients: str = ""  # addresses where the other cluster serves clients, separated by commas; only for a successor
     own: str = ""  # who was promoted, in its own words: a copy of it that is restored elsewhere is another cluster
     ahead: int = 0  # only for an epoch: see `versions_ahead`
+    store: str = ""  # only for an epoch: the own store of the mirror that was promoted
+    backups: str = ""  # with `store`: the archive and the store of the backups at that time
 
 
 def encode(turn: Handover) -> bytes:
