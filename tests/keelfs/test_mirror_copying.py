@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import tracemalloc
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -16,12 +17,13 @@ from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
 from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
 from keelfs.base.rate import Pace
-from keelfs.objects import block, ownership, sharing
+from keelfs.core.cluster.claims import EVERY_VOLUME
+from keelfs.objects import block, ownership, policies, sharing
 from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Kind, Needed, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectStoreError
+from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -184,6 +186,45 @@ def test_damage_at_the_source_is_told_and_not_copied(mirror: Mirror) -> None:
     assert (mirror.reports[-1].lost_blocks, mirror.reports[-1].data_index) == (2, mirror.index)
 
 
+def test_a_volume_is_incomplete_from_the_loss_of_a_new_block_until_a_check_finds_it(mirror: Mirror) -> None:
+    mirror.write(1, 10)
+    worker = mirror.worker()
+    worker.once()
+    mirror.write(2, 20)
+    mirror.source.delete([object_key("v", 2, 0, 20)])
+    assert worker.catch_up()
+    assert (mirror.reports[-1].data_index, mirror.reports[-1].incomplete) == (mirror.index, [mirror.id])
+    mirror.write(2, 20)
+    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    assert worker.catch_up()
+    assert not mirror.reports[-1].incomplete
+
+
+def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_a_block(*_: Any, **__: Any) -> list[policies.Finding]:
+        mirror.write(2, 20, damaged=True)
+        assert worker.catch_up()
+        return []
+
+    worker = mirror.worker()
+    worker.once()
+    monkeypatch.setattr(policies, "check", lose_a_block)  # the last step of a full scan
+    worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+    assert worker.catch_up()
+    assert mirror.reports[-1].incomplete == [mirror.id]
+
+
+def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    worker = mirror.worker()
+    worker.once()
+    rules = {mirror.own.url: [policies.Finding(True, "a rule deletes objects")]}
+    monkeypatch.setattr(policies, "check", lambda url, prefixes: rules.pop(url, []))
+    for expected in (("a rule deletes objects", [EVERY_VOLUME]), ("", [])):
+        worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
+        assert worker.catch_up()
+        assert (mirror.reports[-1].trouble, mirror.reports[-1].incomplete) == expected
+
+
 def test_more_than_fits_into_one_look(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_copying, "SLICES_MAX", 3)
     for number in range(1, 9):
@@ -268,7 +309,7 @@ def test_a_store_that_is_away_is_waited_for(mirror: Mirror, tmp_path: Path) -> N
 
 
 def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     for number in range(1, 7):
         mirror.write(number, 10)
@@ -283,9 +324,13 @@ def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monke
     assert [info.key.split("/")[-1] for info in mirror.own.list("v/chunks/")] == [f"{n}_0_10" for n in (1, 2, 3, 5, 6)]
     del mirror.used[1]
     sharing.declare(mirror.source, "v", "abc", 2)  # a volume that was loaded from a dump needs it
-    worker.remove_garbage()
-    now_s[0] *= 3
-    assert worker.remove_garbage() == 0
+    for _ in range(2):
+        now_s[0] *= 3
+        assert worker.remove_garbage() == 0
+    del mirror.used[3]
+    for removed in (0, 1):  # it was in use at the last collection
+        now_s[0] *= 2
+        assert worker.remove_garbage() == removed
 
 
 @pytest.fixture
@@ -394,6 +439,23 @@ def test_objects_stay_while_a_group_is_down(mirror: Mirror, monkeypatch: pytest.
     assert mirror.kept("w") == [2]
 
 
+@pytest.mark.usefixtures("at_once")
+def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    def listed(_: LocalDir, prefix: str) -> Iterator[ObjectInfo]:
+        return (ObjectInfo(object_key("v", 1, index, 10), 10, 0.0) for index in range(8000 if prefix == "v/" else 0))
+
+    worker = mirror.worker()
+    worker.once()
+    monkeypatch.setattr(LocalDir, "list", listed)
+    monkeypatch.setattr(LocalDir, "delete", lambda *_: None)
+    tracemalloc.start()
+    try:
+        assert worker.remove_garbage() == 8000
+        assert tracemalloc.get_traced_memory()[1] < 800_000  # two batches, and buffers
+    finally:
+        tracemalloc.stop()
+
+
 def test_two_groups_need_what_either_needs() -> None:
     one = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
     both = one.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
@@ -402,7 +464,7 @@ def test_two_groups_need_what_either_needs() -> None:
 
 
 def test_a_destroyed_volumes_data_goes_too(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror_copying, "YOUNG_S", -60.0)
+    monkeypatch.setattr(mirror_copying, "YOUNG_S", -86400.0)  # the objects do not age with `now_s`
     now_s = [0.0]
     mirror.write(1, 10)
     mirror.worker().once()
