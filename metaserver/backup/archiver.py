@@ -4,6 +4,8 @@ Rules
  - The position is kept only in the store. A new leader reads it there, and so does this one after any failure.
  - The newest timeline is continued only by its own Raft cluster, at the address where it was written, and only if the
    changelog here continues it. Otherwise a new timeline begins.
+ - An entry that has met damage, or repairs it, ends the timeline. The base may be older than the damage, and a replay of that
+   entry would then give another result.
  - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
  - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is always complete.
  - Only threads wait for the store. No request of a client does.
@@ -117,6 +119,7 @@ class Archiver:
         self._behind_since_s = self._clock()
         self._flushed = -1  # somebody waits for this record, so its upload does not wait for the interval
         self._failures = 0
+        self._damaged = 0  # the index of the last entry that has met damage
         self._own_timeline = ("", "")  # the archive and the timeline that this leadership has last begun or continued
         self._wants_base = self._wants_pruning = False
         self._log_error = self._base_error = ""
@@ -170,6 +173,12 @@ class Archiver:
             self._behind_since_s = self._clock()
         self._tell()
 
+    def on_damage(self, index: int) -> None:
+        """Begin a timeline whose base includes this entry."""
+        self._damaged = index
+        self._leave()
+        self._tell()
+
     def want_base(self) -> None:
         """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
         self._wants_base = True
@@ -211,7 +220,7 @@ class Archiver:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         timeline = await self._open(settings, changelog)
         checked_s = self._clock()
-        while self.is_on and backups.settings(self._txn) == settings:
+        while self.is_on and backups.settings(self._txn) == settings and timeline.base.at >= self._damaged:
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
             if began_s - checked_s >= CHECK_S:
                 await in_thread(timeline.require_own)
@@ -264,7 +273,8 @@ class Archiver:
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await _compare(changelog, end.point)
-            if history is _History.HAS_IT and is_own and end.is_complete and end.base.timeline == newest:
+            is_usable = end.is_complete and end.base.timeline == newest and end.base.at >= self._damaged
+            if history is _History.HAS_IT and is_own and is_usable:
                 self._own_timeline = archive.id, newest
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
             if _lacks_changes(history, has_written_them=is_own):

@@ -124,6 +124,7 @@ class LeaderState(ServingState):
             self.moving,
             self.volume_backups,
             each_entry=each_entry,
+            on_damage=self.archiver.on_damage,
             on_costly=self.streams.on_costly,
             on_written=self.moving.written,
         )

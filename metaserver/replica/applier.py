@@ -209,6 +209,8 @@ class Applier:
         text = "an operation failed on damaged metadata"
         _log.error(text, index=entry.index, volume=entry.volume, traceback=traceback.format_exc())
         self._store.take_back()
+        if self.observers is not None:
+            self.observers.on_damage(entry.index)
         try:
             return machine.contain(self._store, entry, unowned=entry.index in self._waived)
         except DETERMINISTIC as error:

@@ -37,9 +37,11 @@ class Observers:
         each_entry: Sequence[EntryObserver] = (),
         on_costly: Callable[[Sequence[Item], Mapping[int, float]], None] = lambda items, costs: None,
         on_written: Callable[[Entry, Sequence[bytes]], None] = lambda entry, writes: None,
+        on_damage: Callable[[int], None] = lambda index: None,
     ) -> None:
         """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position. `on_written` gets an entry
-        and its writes (core/chain.py), before the handlers run."""
+        and its writes (core/chain.py), before the handlers run. `on_damage` gets the index of an entry that has failed."""
+        self.on_damage = on_damage
         self.on_written = on_written
         self.on_costly = on_costly
         self.on_replaced: Callable[[], None] = lambda: None  # a state image was installed, so they have missed entries

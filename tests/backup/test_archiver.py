@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import shutil
 import threading
@@ -18,7 +19,9 @@ from keelfs.admin.volume import relocation
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.core import entry as ops
-from keelfs.core import reads
+from keelfs.core import keys, reads
+from keelfs.core.model import KeyChange
+from keelfs.core.ops.repair import digest
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.backup import retention
 from keelfs.metaserver.changelog.log import Changelog
@@ -29,7 +32,7 @@ from keelfs.protos import meta_pb2 as pb
 from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, files_in, flush, remove
 from tests.metaserver.fake_cluster import cluster
 from tests.metaserver.mirrored import copied, promote
-from tests.metaserver.stream_peer import Harness, Peer, serving
+from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
 from tests.raft_groups.in_process import groups
 from tests.waiting import let_pass_async, until
 
@@ -337,6 +340,25 @@ async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Buc
         site.server.store.put(b"\xfe rot", b"x")
         await bucket.write(peer, 2)
         assert "gives another result than in the cluster" in (await rehearsed(bucket, site)).errors[0]
+
+
+@pytest.mark.parametrize("met_by", ["an operation", "a repair"])
+async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
+    bucket: Bucket, tmp_path: Path, met_by: str
+) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        store, peer = site.server.store, await site.peer()
+        key = keys.inode(ino := ino_of(await peer.create(b"file")))
+        await flush(site)
+        sound = store.get(key)
+        store.put(key, b"rot")
+        if met_by == "a repair":
+            repair = ops.Repair((KeyChange(key, digest(b"rot"), sound),))
+            assert not (await site.server.leader_state.writes.call(repair)).errno
+        else:
+            await peer.create(b"other")  # otherwise the rollback of the failed entry would undo the damage too
+            assert (await peer.change(setattr=pb.SetAttr(ino=ino, valid=ops.SetAttrValid.MODE))).errno == errno.EIO
+        await bucket.has_all(site)
 
 
 async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interruption(

@@ -242,7 +242,8 @@ class Replay:
                 self._applier.apply(record.index, record.term, record.payload, Proposal(*entry[1:]))
                 self._digest = record.digest
                 if store.digest != record.digest:
-                    raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster; use its release")
+                    why = "which had another release, or damaged metadata"
+                    raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster, {why}")
                 self.wall_ns = entry.wall_ns or self.wall_ns
                 on_record()
                 if store.hot_keys > _KEYS:
