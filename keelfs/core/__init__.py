@@ -12,5 +12,6 @@ Standard library only; no clock, randomness, environment, I/O or unordered set. 
     context                                what an operation knows besides its arguments
     space/                                 usage accounting, quotas and budgets
     inode/                                 what one inode says: flags, ACLs, attributes, cost, parents
-    the other modules                      the vocabulary: types, entries, keys, encodings, errors and transactions
+    operations, entry, declaration         each operation and read, with the facts by which other modules treat it
+    the other modules                      the vocabulary: types, keys, encodings, errors and transactions
 """

@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TypeVar, dataclass_transform
+from dataclasses import field
 
-_T = TypeVar("_T")
-
-
-@dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def value(cls: type[_T]) -> type[_T]:
-    """A frozen dataclass for the type checker. At run time nothing enforces it, so making one takes a third of the time."""
-    return dataclass(slots=True, unsafe_hash=True)(cls)
+from keelfs.core.declaration import Despite, DiskUse, Does, Op, operation
 
 
-@value
-class AddGrant:
+@operation(
+    "add_grant", "access.grant_table.add", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class AddGrant(Op):
     grant_json: str
 
 
-@value
-class RevokeGrant:
+@operation(
+    "revoke_grant", "access.grant_table.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class RevokeGrant(Op):
     """The grant of `name` with this subject; without a role, all its grants."""
 
     name: str
@@ -29,21 +28,30 @@ class RevokeGrant:
     path: bytes = b""
 
 
-@value
-class SkipNumbers:
+@operation(
+    "skip_numbers", "cluster.forks.skip", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=False, since=0, volume="none", sent=None,
+)  # fmt: skip
+class SkipNumbers(Op):
     """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
 
     distance: int
     is_fork: bool = False
 
 
-@value
-class RaiseFormat:
+@operation(
+    "raise_format", "cluster.formats.raise_to", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class RaiseFormat(Op):
     format: int
 
 
-@value
-class SetBackups:
+@operation(
+    "set_backups", "cluster.backups.set_backups", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class SetBackups(Op):
     """The fields of BackupSettings (cluster/backups.py)."""
 
     archive: str
@@ -52,8 +60,11 @@ class SetBackups:
     since_s: int
 
 
-@value
-class NoteRehearsal:
+@operation(
+    "note_rehearsal", "cluster.backups.note_rehearsal", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class NoteRehearsal(Op):
     """A restore from this archive was rehearsed, with this result."""
 
     archive: str
@@ -61,8 +72,11 @@ class NoteRehearsal:
     warning: str
 
 
-@value
-class SetGroup:
+@operation(
+    "set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class SetGroup(Op):
     """The fields of a Group (cluster/catalog.py)."""
 
     number: int
@@ -71,8 +85,11 @@ class SetGroup:
     draining: bool
 
 
-@value
-class SetPlace:
+@operation(
+    "set_place", "cluster.catalog.set_place", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class SetPlace(Op):
     name: str
     group: int
     moves: int
@@ -80,14 +97,20 @@ class SetPlace:
     created_ns: int = 0
 
 
-@value
-class JoinCatalog:
+@operation(
+    "join_catalog", "cluster.catalog.join", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class JoinCatalog(Op):
     group: int
     counters: tuple[int, ...]  # of the first group
 
 
-@value
-class EndMirror:
+@operation(
+    "end_mirror", "cluster.mirror.end", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class EndMirror(Op):
     """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
     `store`, if set, holds the data of the volumes `only` (empty = all) from now on. Unless it is `whole`, data that is missing
@@ -103,8 +126,11 @@ class EndMirror:
     spread: int = 0
 
 
-@value
-class MirrorStore:
+@operation(
+    "mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class MirrorStore(Op):
     """A mirror's own object store. It holds all data that the source's records up to `index` refer to; 0 = the store is new."""
 
     url: str  # empty = the mirror has no store of its own
@@ -114,16 +140,22 @@ class MirrorStore:
     incomplete: tuple[int, ...] = ()  # as in claims.Holdings
 
 
-@value
-class MirrorSource:
+@operation(
+    "mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class MirrorSource(Op):
     """The mirror's source, which has this id, is at these admin addresses now."""
 
     cluster: str
     source: str  # separated by commas
 
 
-@value
-class NoteMirror:
+@operation(
+    "note_mirror", "cluster.claims.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class NoteMirror(Op):
     """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
 
     cluster: str
@@ -140,13 +172,19 @@ class NoteMirror:
     incomplete: tuple[int, ...] = ()
 
 
-@value
-class ForgetMirror:
+@operation(
+    "forget_mirror", "cluster.claims.forget", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class ForgetMirror(Op):
     cluster: str
 
 
-@value
-class Fence:
+@operation(
+    "fence", "cluster.succession.replace", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class Fence(Op):
     """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
 
     epoch: int

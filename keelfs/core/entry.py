@@ -1,8 +1,8 @@
 """The operations of the state machine, the entries that carry them, and their results.
 
 An Entry has items in the order of application. An operation is a frozen dataclass that mirrors its message in protos/meta.proto
-or protos/raft.proto; only keelfs/protocol/wire.py translates between the two. Names, targets and values are bytes exactly as
-the client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
+or protos/raft.proto. Its declaration (declaration.py) tells all other modules how to treat it. Names, targets and values are
+bytes exactly as the client sent them. Nothing is validated here: the operation's own module in `ops/` checks bounds and rules.
 """
 
 from __future__ import annotations
@@ -27,9 +27,23 @@ from keelfs.core.cluster_entry import SetBackups as SetBackups
 from keelfs.core.cluster_entry import SetGroup as SetGroup
 from keelfs.core.cluster_entry import SetPlace as SetPlace
 from keelfs.core.cluster_entry import SkipNumbers as SkipNumbers
-from keelfs.core.cluster_entry import value as _value
+from keelfs.core.declaration import (
+    ByName,
+    ByNumber,
+    Despite,
+    DiskUse,
+    Does,
+    Leased,
+    May,
+    Retry,
+    Sent,
+    Successor,
+    operation,
+    value,
+)
+from keelfs.core.declaration import Op as Op
 from keelfs.core.loaded import LoadedNode, LoadedOwner, LoadOrigin
-from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, KeyChange, Limits
+from keelfs.core.model import ClonePiece, CopiedRange, Correction, Ino, KeyChange, Limits, Mode
 from keelfs.core.result import Arrivals as Arrivals
 from keelfs.core.result import Granted as Granted
 from keelfs.core.result import Result as Result
@@ -64,7 +78,7 @@ QUOTA_USER: Final = 1
 QUOTA_GROUP: Final = 2
 
 
-@_value
+@value
 class Cred:
     """The caller's credentials. With `enforce`, permissions are checked here and `groups` must be complete. Without it, the
     caller's kernel has already checked them (default_permissions), and uid and gid only determine the owner of new inodes."""
@@ -78,7 +92,7 @@ class Cred:
 ROOT: Final = Cred(0, 0)
 
 
-@_value
+@value
 class OwnerCheck:
     """A mount's own check of a change that needs the inode's owner: the owner and the group on which its decision depends, and
     whether the caller may not set or keep the setgid bit."""
@@ -91,8 +105,13 @@ class OwnerCheck:
 UNCHECKED: Final = OwnerCheck()
 
 
-@_value
-class Create:
+@operation(
+    "create", "ops.create.create", Does.MAKE_INODE | Does.ADD_NAME | Does.OPEN, DiskUse.GROWS, Despite.NOTHING, visible=True,
+    since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT,
+        Successor.ONCE, timed=True),
+)  # fmt: skip
+class Create(Op):
     """Create a regular file. If the name exists and `exclusive` is not set, the result is the existing file (`existed`)."""
 
     parent: Ino
@@ -104,8 +123,12 @@ class Create:
     ino: int = 0  # 0 = take it from the counter; otherwise from a range leased to the session
 
 
-@_value
-class MkDir:
+@operation(
+    "mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class MkDir(Op):
     parent: Ino
     name: bytes
     mode: int
@@ -114,8 +137,12 @@ class MkDir:
     ino: int = 0
 
 
-@_value
-class MkNod:
+@operation(
+    "mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class MkNod(Op):
     """Create an inode of any type that mknod(2) supports: regular file, FIFO, socket, character or block device. `mode` holds
     the type."""
 
@@ -128,8 +155,12 @@ class MkNod:
     ino: int = 0
 
 
-@_value
-class SymLink:
+@operation(
+    "symlink", "ops.create.symlink", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class SymLink(Op):
     parent: Ino
     name: bytes
     target: bytes
@@ -137,23 +168,38 @@ class SymLink:
     ino: int = 0
 
 
-@_value
-class Link:
+@operation(
+    "link", "ops.link.apply", Does.ADD_NAME | Does.ORPHAN | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING, visible=True,
+    since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.DEPENDS), ByName("parent", May.SEARCH)), Leased.HOLDER, Retry.IF_UNSENT,
+        Successor.ONCE, timed=True),
+)  # fmt: skip
+class Link(Op):
     ino: Ino
     parent: Ino
     name: bytes
     cred: Cred
 
 
-@_value
-class Unlink:
+@operation(
+    "unlink", "ops.remove.unlink", Does.REMOVE_NAME | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True),
+)  # fmt: skip
+class Unlink(Op):
     parent: Ino
     name: bytes
     cred: Cred
 
 
-@_value
-class RmDir:
+@operation(
+    "rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True),
+)  # fmt: skip
+class RmDir(Op):
     parent: Ino
     name: bytes
     cred: Cred
@@ -161,8 +207,15 @@ class RmDir:
     mark_value: bytes = b""
 
 
-@_value
-class Rename:
+@operation(
+    "rename", "ops.rename.apply",
+    Does.ADD_NAME | Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT | Does.BRING_DATA, DiskUse.SAVES,
+    Despite.NOTHING, visible=True, since=0, volume="of_parent",
+    sent=Sent(Mode.READ_WRITE,
+        (ByName("parent", May.DEPENDS, existing="name"), ByName("parent2", May.SEARCH, existing="name2")), Leased.HOLDER,
+        Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class Rename(Op):
     parent: Ino
     name: bytes
     parent2: Ino
@@ -171,8 +224,12 @@ class Rename:
     cred: Cred
 
 
-@_value
-class SetAttr:
+@operation(
+    "setattr", "ops.setattr.apply", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class SetAttr(Op):
     ino: Ino
     valid: int  # SetAttrValid bits
     mode: int
@@ -186,7 +243,7 @@ class SetAttr:
     checked: OwnerCheck = UNCHECKED
 
 
-@_value
+@value
 class NewSlice:
     chunk: int
     pos: int
@@ -199,8 +256,12 @@ class NewSlice:
     digests: bytes = b""  # data/digests.py
 
 
-@_value
-class CommitSlices:
+@operation(
+    "commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class CommitSlices(Op):
     ino: Ino
     slices: tuple[NewSlice, ...]
     mtime_ns: int  # 0 = the entry's time
@@ -234,8 +295,13 @@ class NewFile(NamedTuple):
         return self[:6]
 
 
-@_value
-class CreateFiles:
+@operation(
+    "create_files", "ops.create_files.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.ADD_SLICES, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByName("parent", May.DEPENDS, each="files"),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
+        timed=True),
+)  # fmt: skip
+class CreateFiles(Op):
     """Create finished files. `spills` and `kill_priv` are as in CommitSlices."""
 
     files: tuple[NewFile, ...]
@@ -244,8 +310,12 @@ class CreateFiles:
     kill_priv: bool = False
 
 
-@_value
-class SetXattr:
+@operation(
+    "setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class SetXattr(Op):
     ino: Ino
     name: bytes
     value: bytes
@@ -254,16 +324,23 @@ class SetXattr:
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@_value
-class RemoveXattr:
+@operation(
+    "removexattr", "ops.xattr.remove_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES, Despite.NOTHING,
+    visible=True, since=0, volume="of_ino",
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class RemoveXattr(Op):
     ino: Ino
     name: bytes
     cred: Cred
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@_value
-class LeaseIds:
+@operation(
+    "lease_ids", "ops.lease_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True),
+)  # fmt: skip
+class LeaseIds(Op):
     """Lease new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
     committed."""
 
@@ -272,15 +349,23 @@ class LeaseIds:
     returned: tuple[int, ...] = ()
 
 
-@_value
-class FinishDeletes:
+@operation(
+    "finish_deletes", "ops.finish_deletes.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=False, since=0,
+    volume="of_slices",
+    sent=Sent(Mode.READ_WRITE, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=False),
+)  # fmt: skip
+class FinishDeletes(Op):
     """The objects of these slices are deleted: remove the slices from the delete queue."""
 
     slices: tuple[int, ...]
 
 
-@_value
-class SetLock:
+@operation(
+    "set_lock", "ops.lock.set_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False, since=0,
+    volume=None,
+    sent=Sent(Mode.READ_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.NEUTRAL, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class SetLock(Op):
     """Take, change or release a lock on the range first..last (inclusive). With `wait`, a lock that conflicts is queued under
     the seq."""
 
@@ -294,15 +379,23 @@ class SetLock:
     wait: bool = False
 
 
-@_value
-class CancelLock:
+@operation(
+    "cancel_lock", "ops.lock.cancel_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False, since=0,
+    volume=None,
+    sent=Sent(Mode.READ_ONLY, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=True),
+)  # fmt: skip
+class CancelLock(Op):
     """Stop waiting for the SetLock with this seq."""
 
     seq: int
 
 
-@_value
-class Fallocate:
+@operation(
+    "fallocate", "ops.fallocate.apply", Does.WRITE | Does.RESIZE, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.ONCE, timed=True),
+)  # fmt: skip
+class Fallocate(Op):
     ino: Ino
     mode: int  # FALLOC_FL_*
     offset: int
@@ -310,8 +403,13 @@ class Fallocate:
     kill_priv: bool = False
 
 
-@_value
-class CopyRange:
+@operation(
+    "copy_range", "ops.copy_range.apply", Does.WRITE | Does.RESIZE | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.READ), ByNumber("ino2", May.WRITE)), Leased.SERVICE, Retry.NEVER,
+        Successor.ONCE, timed=True),
+)  # fmt: skip
+class CopyRange(Op):
     """Make a range of `ino2` share the slices of a range of `ino`."""
 
     ino: Ino
@@ -322,8 +420,12 @@ class CopyRange:
     kill_priv: bool = False
 
 
-@_value
-class CompactChunk:
+@operation(
+    "compact_chunk", "ops.compact_chunk.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.SERVICE, Retry.NEVER, Successor.DROP, timed=False),
+)  # fmt: skip
+class CompactChunk(Op):
     """Replace `ranges` of a chunk by a new slice, which holds their bytes one after the other. The bytes were read
     from the extents that `digest` identifies."""
 
@@ -336,8 +438,11 @@ class CompactChunk:
     fills: bool = False  # the ranges may have holes and zeros
 
 
-@_value
-class Repack:
+@operation(
+    "repack", "ops.repack.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (), Leased.SERVICE, Retry.NEVER, Successor.DROP, timed=False),
+)  # fmt: skip
+class Repack(Op):
     """Point the extents of `chunks` at the copies of their bytes in a new slice of `size` bytes."""
 
     slice: int
@@ -347,8 +452,12 @@ class Repack:
     digests: bytes = b""  # of the new slice
 
 
-@_value
-class TmpFile:
+@operation(
+    "tmpfile", "ops.create.tmp_file", Does.MAKE_INODE | Does.ORPHAN | Does.OPEN, DiskUse.GROWS, Despite.NOTHING, visible=True,
+    since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.NEUTRAL, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class TmpFile(Op):
     """Create a regular file without a name, for O_TMPFILE. `parent` is the directory given to open(2)."""
 
     parent: Ino
@@ -358,23 +467,34 @@ class TmpFile:
     ino: int = 0
 
 
-@_value
-class SetFlags:
+@operation(
+    "set_flags", "ops.set_flags.apply", Does.SET_ATTRIBUTES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
+)  # fmt: skip
+class SetFlags(Op):
     ino: Ino
     flags: int  # FS_*_FL of ioctl_iflags(2)
     cred: Cred
 
 
-@_value
-class NoteReads:
+@operation(
+    "note_reads", "ops.note_reads.apply", Does.NOTHING, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False),
+)  # fmt: skip
+class NoteReads(Op):
     """Record that these inodes were read, the last of them at `atime_ns`."""
 
     inodes: tuple[Ino, ...]
     atime_ns: int
 
 
-@_value
-class Clone:
+@operation(
+    "clone", "ops.clone.apply", Does.ADD_NAME | Does.BRING_DATA | Does.COPY_TREE | Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE), ByName("parent", May.SEARCH)), Leased.SERVICE, Retry.NEVER,
+        Successor.COMPLETE, timed=False),
+)  # fmt: skip
+class Clone(Op):
     """Give a name to the copy of `ino` that was made for this session and seq."""
 
     ino: Ino
@@ -383,8 +503,12 @@ class Clone:
     cred: Cred
 
 
-@_value
-class CreateSnapshot:
+@operation(
+    "create_snapshot", "ops.snapshot.create", Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="of_ino",
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class CreateSnapshot(Op):
     """`path`: of the directory from the volume's root, with a leading "/". It is only recorded, and only if it is right."""
 
     ino: Ino
@@ -395,15 +519,22 @@ class CreateSnapshot:
     period: str = ""  # of the schedule that asks for it
 
 
-@_value
-class DeleteSnapshot:
+@operation(
+    "delete_snapshot", "ops.snapshot.delete", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="stated",
+    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class DeleteSnapshot(Op):
     volume: int  # a session's own applies instead
     number: int
     cred: Cred
 
 
-@_value
-class HoldSnapshot:
+@operation(
+    "hold_snapshot", "ops.snapshot.hold", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
+    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class HoldSnapshot(Op):
     """Protect a snapshot from deletion under the name `hold`, or end that."""
 
     volume: int  # a session's own applies instead
@@ -413,8 +544,12 @@ class HoldSnapshot:
     cred: Cred
 
 
-@_value
-class ScheduleSnapshots:
+@operation(
+    "schedule_snapshots", "ops.snapshot.set_schedule", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="stated",
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
+)  # fmt: skip
+class ScheduleSnapshots(Op):
     """Replace a directory's schedule: how many snapshots of each period are kept. All 0: remove it."""
 
     volume: int  # a session's own applies instead
@@ -425,8 +560,11 @@ class ScheduleSnapshots:
     cred: Cred
 
 
-@_value
-class OpenSession:
+@operation(
+    "open_session", "ops.session.open_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=True, since=0, volume="stated", sent=None,
+)  # fmt: skip
+class OpenSession(Op):
     volume: int
     root: Ino
     secret: bytes
@@ -435,15 +573,21 @@ class OpenSession:
     wakes: int = 0  # a dormant session, to open instead of a new one
 
 
-@_value
-class CloseSession:
+@operation(
+    "close_session", "ops.session.close_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=True, since=0, volume="of_session", fallback="ops.session.abandon", sent=None,
+)  # fmt: skip
+class CloseSession(Op):
     session: int
     expired: bool
     keep: bool = False  # the session becomes dormant
 
 
-@_value
-class CreateVolume:
+@operation(
+    "create_volume", "ops.create_volume.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="named", sent=None,
+)  # fmt: skip
+class CreateVolume(Op):
     name: str
     settings_json: str
     uid: int
@@ -451,16 +595,22 @@ class CreateVolume:
     mode: int
 
 
-@_value
-class DestroyVolume:
+@operation(
+    "destroy_volume", "ops.destroy_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.LOST_STORE, visible=True,
+    since=0, volume="stated", sent=None,
+)  # fmt: skip
+class DestroyVolume(Op):
     """Delete a volume, at most `limit` inodes per entry, deepest first. Repeated until `count` of the result is 0."""
 
     volume: int
     limit: int
 
 
-@_value
-class SetVolume:
+@operation(
+    "set_volume", "ops.set_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=True, since=0,
+    volume="stated", sent=None,
+)  # fmt: skip
+class SetVolume(Op):
     volume: int
     settings_json: str  # only the settings that change
 
@@ -476,8 +626,11 @@ class SetVolume:
         return not rules.isdisjoint(json.loads(self.settings_json))
 
 
-@_value
-class SetQuota:
+@operation(
+    "set_quota", "ops.set_quota.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
+    sent=None,
+)  # fmt: skip
+class SetQuota(Op):
     """Set the limits of a directory, user or group. `limits` None restores the default; a directory has no limits by
     default."""
 
@@ -487,8 +640,11 @@ class SetQuota:
     limits: Limits | None
 
 
-@_value
-class SetJunction:
+@operation(
+    "set_junction", "ops.set_junction.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.SET_ATTRIBUTES, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None,
+)  # fmt: skip
+class SetJunction(Op):
     """Attach the volume `target` at a directory, which is created if it is missing. An empty `target` detaches."""
 
     parent: Ino
@@ -496,16 +652,22 @@ class SetJunction:
     target: str
 
 
-@_value
-class Repair:
+@operation(
+    "repair", "ops.repair.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE, visible=True,
+    since=0, volume="of_keys", sent=None,
+)  # fmt: skip
+class Repair(Op):
     """Change the values of keys, if each key still has the value that the check saw."""
 
     changes: tuple[KeyChange, ...]
     corrections: tuple[Correction, ...] = ()
 
 
-@_value
-class RemoveTree:
+@operation(
+    "remove_tree", "ops.remove.remove_tree", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT, DiskUse.SAVES,
+    Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None,
+)  # fmt: skip
+class RemoveTree(Op):
     """Remove a file, or a directory with everything in it: to the trash, or permanently (`for_good`)."""
 
     parent: Ino
@@ -515,8 +677,10 @@ class RemoveTree:
     split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
 
 
-@_value
-class Sweep:
+@operation(
+    "sweep", "ops.sweep.apply", Does.ORPHAN, DiskUse.SAVES, Despite.FENCE, visible=True, since=0, volume="stated", sent=None,
+)  # fmt: skip
+class Sweep(Op):
     """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
     inodes stay as orphans: those in `held`, which is what the leader knew at the version `since`, and all inodes created
     later. If there are too many to list, all inodes stay (`spare_all`). If there are `victims`, the step evicts these entries
@@ -530,8 +694,10 @@ class Sweep:
     victims: tuple[Ino, ...] = ()
 
 
-@_value
-class Reap:
+@operation(
+    "reap", "ops.reap.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="of_inodes", sent=None,
+)  # fmt: skip
+class Reap(Op):
     """Remove orphans that, as the leader knows, no session has open. An orphan with more than `chunk_limit` chunks loses that
     many and stays. An inode that has a name again, or is gone, is skipped."""
 
@@ -539,7 +705,11 @@ class Reap:
     chunk_limit: int
 
 
-class MirrorRecord(NamedTuple):
+@operation(
+    "mirror_record", "machine.follow_record", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class MirrorRecord(Op):
     """An entry of the mirror's source: `entry` has the source's index, `payload` is its encoded form."""
 
     previous: int
@@ -549,8 +719,11 @@ class MirrorRecord(NamedTuple):
     counters: tuple[int, ...] = ()  # their values before the entry (volumes.py), if it was `switched`
 
 
-@_value
-class TurnMirror:
+@operation(
+    "turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None,
+)  # fmt: skip
+class TurnMirror(Op):
     """Follow another cluster, which has replaced the source. `entry` and `digest` are those of its record of the
     promotion; `payload` is the encoded entry."""
 
@@ -561,8 +734,11 @@ class TurnMirror:
     entry: Entry
 
 
-@_value
-class BeginLoad:
+@operation(
+    "begin_load", "ops.begin_load.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="named",
+    sent=None,
+)  # fmt: skip
+class BeginLoad(Op):
     """Create a volume to be filled from a dump of at most `nodes_max` nodes. Repeated with the same dump, it resumes the
     load."""
 
@@ -573,8 +749,11 @@ class BeginLoad:
     origins: tuple[LoadOrigin, ...]
 
 
-@_value
-class LoadNodes:
+@operation(
+    "load_nodes", "ops.load_nodes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="stated",
+    sent=None,
+)  # fmt: skip
+class LoadNodes(Op):
     """Batch number `batch` of a dump. `encoded` is the encoded form of `nodes`, which the log keeps."""
 
     volume: int
@@ -584,8 +763,11 @@ class LoadNodes:
     owners: tuple[LoadedOwner, ...] = field(default=(), compare=False)
 
 
-@_value
-class FinishLoad:
+@operation(
+    "finish_load", "ops.finish_load.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
+    sent=None,
+)  # fmt: skip
+class FinishLoad(Op):
     """Complete a load: all batches and nodes have arrived, and the volume may be used."""
 
     volume: int
@@ -593,8 +775,11 @@ class FinishLoad:
     nodes: int
 
 
-@_value
-class GrowClone:
+@operation(
+    "grow_clone", "ops.grow_clone.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="stated",
+    sent=None,
+)  # fmt: skip
+class GrowClone(Op):
     """A step of the copy for the Clone with this `session` and `seq`."""
 
     session: int
@@ -605,23 +790,32 @@ class GrowClone:
     pieces: tuple[ClonePiece, ...]
 
 
-@_value
-class Recharge:
+@operation(
+    "recharge", "ops.recharge.apply", Does.RESIZE, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume="of_ino",
+    sent=None,
+)  # fmt: skip
+class Recharge(Op):
     """Charge the next directories that hold names of a file for its current size."""
 
     ino: Ino
 
 
-@_value
-class DropClone:
+@operation(
+    "drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="of_clone",
+    sent=None,
+)  # fmt: skip
+class DropClone(Op):
     """Discard a copy that did not get a name."""
 
     session: int
     seq: int
 
 
-@_value
-class LeaveVolume:
+@operation(
+    "leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=False, since=0, volume="stated", sent=None,
+)  # fmt: skip
+class LeaveVolume(Op):
     """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
     to remove. `why`: the reason of an abort. `created_ns`: of the volume, for OUTDATED."""
 
@@ -635,8 +829,11 @@ class LeaveVolume:
     created_ns: int = 0
 
 
-@_value
-class ReceiveVolume:
+@operation(
+    "receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False, since=0,
+    volume="stated", sent=None,
+)  # fmt: skip
+class ReceiveVolume(Op):
     """A step of a move at its target (ops/receive_volume.py). `group`: the source. `moves` and `attempt` are the ticket.
     `batch`: how many batches came before. `owner`, `owner_in`: see cluster/moves.py."""
 
@@ -654,82 +851,15 @@ class ReceiveVolume:
     owner_in: str = ""
 
 
-@_value
-class RaiseNumbers:
+@operation(
+    "raise_numbers", "ops.receive_volume.raise_numbers", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
+    volume="none", sent=None,
+)  # fmt: skip
+class RaiseNumbers(Op):
     """Raise the counters and the versions to those of a move's source."""
 
     counters: tuple[int, ...]
     version: int
-
-
-Op = (
-    Create
-    | MkDir
-    | MkNod
-    | SymLink
-    | Link
-    | Unlink
-    | RmDir
-    | Rename
-    | SetAttr
-    | CommitSlices
-    | CreateFiles
-    | SetXattr
-    | RemoveXattr
-    | LeaseIds
-    | FinishDeletes
-    | SetLock
-    | CancelLock
-    | Fallocate
-    | CopyRange
-    | TmpFile
-    | SetFlags
-    | NoteReads
-    | CompactChunk
-    | Repack
-    | Clone
-    | CreateSnapshot
-    | DeleteSnapshot
-    | HoldSnapshot
-    | ScheduleSnapshots
-    | GrowClone
-    | DropClone
-    | Recharge
-    | OpenSession
-    | CloseSession
-    | CreateVolume
-    | DestroyVolume
-    | SetVolume
-    | SetQuota
-    | SetJunction
-    | Repair
-    | RemoveTree
-    | Sweep
-    | Reap
-    | MirrorRecord
-    | EndMirror
-    | MirrorStore
-    | MirrorSource
-    | TurnMirror
-    | NoteMirror
-    | ForgetMirror
-    | Fence
-    | BeginLoad
-    | LoadNodes
-    | FinishLoad
-    | AddGrant
-    | RevokeGrant
-    | RaiseFormat
-    | SkipNumbers
-    | SetBackups
-    | NoteRehearsal
-    | SetGroup
-    | SetPlace
-    | JoinCatalog
-    | LeaveVolume
-    | ReceiveVolume
-    | RaiseNumbers
-)
 
 
 class Item(NamedTuple):

@@ -28,50 +28,12 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
-from keelfs.core import codec, entry, keys, quarantine, volumes
-from keelfs.core.access import grant_table
-from keelfs.core.cluster import backups, catalog, claims, forks, formats, mirror, moves, succession
+from keelfs.core import codec, entry, keys, operations, quarantine, volumes
+from keelfs.core.cluster import formats, mirror, moves, succession
 from keelfs.core.context import Context, journal_time
+from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
-from keelfs.core.ops import (
-    begin_load,
-    clone,
-    commit_slices,
-    compact_chunk,
-    copy_range,
-    create,
-    create_files,
-    create_volume,
-    destroy_volume,
-    drop_clone,
-    fallocate,
-    finish_deletes,
-    finish_load,
-    grow_clone,
-    lease_ids,
-    leave_volume,
-    link,
-    load_nodes,
-    lock,
-    note_reads,
-    reap,
-    receive_volume,
-    recharge,
-    remove,
-    rename,
-    repack,
-    repair,
-    session,
-    set_flags,
-    set_junction,
-    set_quota,
-    set_volume,
-    setattr,
-    snapshot,
-    sweep,
-    xattr,
-)
 from keelfs.core.snapshots import preserving
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -82,92 +44,18 @@ _Times = tuple[int, int]  # of an entry: the steady time, and the time of day
 
 
 class Operation(NamedTuple):
-    """What the server has to know about a type of operation. What else a new one needs: docs/ARCHITECTURE.md, "Adding an
-    operation"."""
+    """A declaration (declaration.py) with its functions imported, and with the flags that each item needs as plain values."""
 
     apply: Callable[[WriteTxn, Context, Any], Result]
-    #: The volume of an operation that the service itself proposes (volumes.py). A client's belong to its session's volume.
-    volume: Callable[[ReadTxn, Any], int] = volumes.none
-    needs_space: bool = False  # refused while the disk is nearly full
-    opens: bool = False  # its session holds the resulting file open
-    in_quarantine: bool = False  # allowed on a damaged volume (quarantine.py)
-    when_replaced: bool = False  # allowed after another cluster has replaced this one (succession.py)
-    when_frozen: bool = False  # allowed while the volume moves to or from another Raft group (cluster/moves.py)
-    since: int = 0  # the format of the state from which it may enter the log (cluster/formats.py)
-    #: Applied instead when the operation fails on damage: for operations that must not fail.
-    fallback: Callable[[WriteTxn, Context, Any], Result] | None = None
+    fallback: Callable[[WriteTxn, Context, Any], Result] | None
+    volume: Callable[[ReadTxn, Any], int]
+    needs_space: bool
+    opens: bool
+    in_quarantine: bool
+    when_replaced: bool
+    when_frozen: bool
+    since: int
 
-
-OPS: Final[dict[type, Operation]] = {
-    entry.Create: Operation(create.create, needs_space=True, opens=True),
-    entry.MkDir: Operation(create.mkdir, needs_space=True),
-    entry.MkNod: Operation(create.mknod, needs_space=True),
-    entry.SymLink: Operation(create.symlink, needs_space=True),
-    entry.Link: Operation(link.apply, needs_space=True),
-    entry.Unlink: Operation(remove.unlink),
-    entry.RmDir: Operation(remove.rmdir),
-    entry.Rename: Operation(rename.apply, volumes.of_parent),
-    entry.SetAttr: Operation(setattr.apply),
-    entry.CommitSlices: Operation(commit_slices.apply, needs_space=True),
-    entry.CreateFiles: Operation(create_files.apply, needs_space=True),
-    entry.SetXattr: Operation(xattr.set_xattr, needs_space=True),
-    entry.RemoveXattr: Operation(xattr.remove_xattr, volumes.of_ino),
-    entry.LeaseIds: Operation(lease_ids.apply),
-    entry.FinishDeletes: Operation(finish_deletes.apply, volumes.of_slices),
-    entry.SetLock: Operation(lock.set_lock, in_quarantine=True, when_replaced=True),
-    entry.CancelLock: Operation(lock.cancel_lock, in_quarantine=True, when_replaced=True),
-    entry.Fallocate: Operation(fallocate.apply, needs_space=True),
-    entry.CopyRange: Operation(copy_range.apply, needs_space=True),
-    entry.TmpFile: Operation(create.tmp_file, needs_space=True, opens=True),
-    entry.SetFlags: Operation(set_flags.apply),
-    entry.NoteReads: Operation(note_reads.apply),
-    entry.CompactChunk: Operation(compact_chunk.apply),
-    entry.Repack: Operation(repack.apply),
-    entry.Clone: Operation(clone.apply, needs_space=True),
-    entry.CreateSnapshot: Operation(snapshot.create, volumes.of_ino, needs_space=True),
-    entry.DeleteSnapshot: Operation(snapshot.delete, volumes.stated),
-    entry.HoldSnapshot: Operation(snapshot.hold, volumes.stated),
-    entry.ScheduleSnapshots: Operation(snapshot.set_schedule, volumes.stated),
-    entry.GrowClone: Operation(grow_clone.apply, volumes.stated, needs_space=True),
-    entry.DropClone: Operation(drop_clone.apply, volumes.of_clone, when_replaced=True),
-    entry.OpenSession: Operation(session.open_session, volumes.stated, in_quarantine=True, when_replaced=True),
-    entry.CloseSession: Operation(
-        session.close_session, volumes.of_session, in_quarantine=True, when_replaced=True, fallback=session.abandon
-    ),
-    entry.CreateVolume: Operation(create_volume.apply, volumes.named, needs_space=True),
-    entry.DestroyVolume: Operation(destroy_volume.apply, volumes.stated, in_quarantine=True),
-    entry.SetVolume: Operation(set_volume.apply, volumes.stated),
-    entry.SetQuota: Operation(set_quota.apply, volumes.stated),
-    entry.SetJunction: Operation(set_junction.apply, volumes.of_parent, needs_space=True),
-    entry.RemoveTree: Operation(remove.remove_tree, volumes.of_parent),
-    entry.Sweep: Operation(sweep.apply, volumes.stated, when_replaced=True),
-    entry.Reap: Operation(reap.apply, volumes.of_inodes, when_replaced=True),
-    entry.Recharge: Operation(recharge.apply, volumes.of_ino),
-    entry.BeginLoad: Operation(begin_load.apply, volumes.named, needs_space=True),
-    entry.LoadNodes: Operation(load_nodes.apply, volumes.stated, needs_space=True),
-    entry.FinishLoad: Operation(finish_load.apply, volumes.stated),
-    entry.Repair: Operation(repair.apply, volumes.of_keys, in_quarantine=True, when_replaced=True, when_frozen=True),
-    entry.MirrorRecord: Operation(lambda txn, _, op: _follow_one(txn, op), when_replaced=True),
-    entry.EndMirror: Operation(mirror.end, when_replaced=True),
-    entry.TurnMirror: Operation(lambda txn, _, op: mirror.turn(txn, op, apply), when_replaced=True),
-    entry.NoteMirror: Operation(claims.note, when_replaced=True),
-    entry.ForgetMirror: Operation(lambda txn, _, op: claims.forget(txn, op), when_replaced=True),
-    entry.Fence: Operation(succession.replace, when_replaced=True),
-    entry.MirrorSource: Operation(lambda txn, _, op: mirror.relocate(txn, op)),
-    entry.MirrorStore: Operation(lambda txn, _, op: mirror.keep(txn, op)),
-    entry.AddGrant: Operation(grant_table.add, when_replaced=True),
-    entry.RevokeGrant: Operation(grant_table.revoke, when_replaced=True),
-    entry.SkipNumbers: Operation(forks.skip, in_quarantine=True, when_replaced=True, when_frozen=True),
-    entry.LeaveVolume: Operation(leave_volume.apply, volumes.stated, in_quarantine=True, when_replaced=True, when_frozen=True),
-    entry.ReceiveVolume: Operation(receive_volume.apply, volumes.stated, when_frozen=True),
-    entry.RaiseNumbers: Operation(receive_volume.raise_numbers),
-    entry.RaiseFormat: Operation(lambda txn, _, op: formats.raise_to(txn, op)),
-    entry.SetBackups: Operation(backups.set_backups),
-    entry.NoteRehearsal: Operation(backups.note_rehearsal),
-    entry.SetGroup: Operation(catalog.set_group),
-    entry.SetPlace: Operation(catalog.set_place),
-    entry.JoinCatalog: Operation(catalog.join),
-}
 
 _CANCELLED: Final = Result(errno.ECANCELED, "an earlier change has not taken effect")
 #: No caller gets this result: the service has it send the operation again, here or to the volume's new group.
@@ -224,7 +112,11 @@ def _steps(
     return _apply_items(txn, entry, fence)
 
 
-def _follow_one(txn: WriteTxn, record: MirrorRecord) -> Result:
+def turn_mirror(txn: WriteTxn, _: Context, op: entry.TurnMirror) -> Result:
+    return mirror.turn(txn, op, apply)
+
+
+def follow_record(txn: WriteTxn, _: Context, record: MirrorRecord) -> Result:
     (result,) = _results(mirror.follow(txn, (record,), _apply))
     return result
 
@@ -414,3 +306,21 @@ def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:
     for key, _ in found:
         txn.delete(key)
     return keys.number_at(found[-1][0], 9) if len(found) == FORGET_MAX else now_acked
+
+
+def _load(declared: Declaration) -> Operation:
+    return Operation(
+        operations.function(declared.rules),
+        operations.function(declared.fallback) if declared.fallback else None,
+        getattr(volumes, declared.volume or "none"),
+        needs_space=declared.disk is DiskUse.GROWS,
+        opens=Does.OPEN in declared.does,
+        in_quarantine=Despite.DAMAGE in declared.despite,
+        when_replaced=Despite.FENCE in declared.despite,
+        when_frozen=Despite.MOVE in declared.despite,
+        since=declared.since,
+    )
+
+
+#: Comes last, because the rules of two operations are in this module.
+OPS: Final[dict[type, Operation]] = {op: _load(op.declared) for op in operations.OPERATIONS.values()}

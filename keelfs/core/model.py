@@ -5,6 +5,7 @@ Sizes are bytes, times are signed nanoseconds since the epoch, versions grow wit
 
 from __future__ import annotations
 
+import enum
 import stat
 from typing import Final, NamedTuple, NewType
 
@@ -260,3 +261,17 @@ class CopiedRange(NamedTuple):
     off: int
     length: int
     to: int
+
+
+class Mode(enum.StrEnum):
+    """The mode of a grant. Each includes those above it."""
+
+    READ_ONLY = "read-only"
+    APPEND_ONLY = "append-only"
+    READ_WRITE = "read-write"
+
+    def includes(self, other: Mode) -> bool:
+        return _RANKS[self] >= _RANKS[other]
+
+
+_RANKS: Final = {mode: rank for rank, mode in enumerate(Mode)}

@@ -34,7 +34,7 @@ _PAGE: Final = 5000
 # --- operations -------------------------------------------------------------------------------------------------------
 
 
-# Each returns the volume that an operation of the service itself concerns (machine.OPS): NEW for one that creates a volume,
+# Each returns the volume that an operation of the service itself concerns (its `volume`): NEW for one that creates a volume,
 # CLUSTER for none, also if the operation would change nothing.
 
 

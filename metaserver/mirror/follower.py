@@ -15,6 +15,7 @@ import contextlib
 import errno
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 import grpc
@@ -245,7 +246,7 @@ def _mirrored(records: Iterable[changelog_pb2.Record], at: mirror.Mirror) -> Ite
         counters = tuple(record.counters)
         taken = mirror.mine(at, MirrorRecord(record.previous, record.digest, record.payload, entry, counters))
         if not taken.payload:
-            empty = taken._replace(previous=empty.previous) if empty is not None else taken
+            empty = replace(taken, previous=empty.previous) if empty is not None else taken
             continue
         if empty is not None:
             yield empty

@@ -193,7 +193,7 @@ def test_what_no_volume_owns_stops_the_node_until_it_is_waived(
         txn.put(keys.mirrored_by("id"), b"half of it")
         raise CorruptState("made to fail")
 
-    monkeypatch.setitem(machine.OPS, ops.NoteMirror, machine.Operation(fail))
+    monkeypatch.setitem(machine.OPS, ops.NoteMirror, machine.OPS[ops.NoteMirror]._replace(apply=fail))
     note = ops.NoteMirror("id", "host:1", 1, 1)
     at = cluster.stores[0].index_applied + 1
     with pytest.raises(EntryFailed, match=f"keelfs cluster waive {at} --data"):

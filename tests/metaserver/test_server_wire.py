@@ -194,7 +194,7 @@ def test_every_operation_has_all_its_rows():
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.SERVICE_OPS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
     of_service = {row.kind for row in log_format.SERVICE_OPS.values()}
-    assert set(machine.OPS) == set(ops.Op.__args__) == of_clients | of_service
+    assert set(machine.OPS) == of_clients | of_service
     without_inode = {ops.LeaseIds, ops.FinishDeletes, ops.CancelLock, ops.NoteReads, ops.Repack}
     assert of_clients - set(cache_interest.INVALIDATIONS) == without_inode  # nothing that a mount could have cached
 

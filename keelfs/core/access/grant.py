@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from keelfs.core.errors import FsError
 from keelfs.core.model import NAME_MAX
+from keelfs.core.model import Mode as Mode
 from keelfs.core.naming import DOTS, require_volume_name
 
 ALL_VOLUMES: Final = "*"
@@ -38,20 +39,6 @@ class Role(enum.StrEnum):
     OPERATOR = "operator"
     MIRROR = "mirror"
     MOUNT = "mount"
-
-
-class Mode(enum.StrEnum):
-    """Each mode includes those above it."""
-
-    READ_ONLY = "read-only"
-    APPEND_ONLY = "append-only"
-    READ_WRITE = "read-write"
-
-    def includes(self, other: Mode) -> bool:
-        return _RANKS[self] >= _RANKS[other]
-
-
-_RANKS: Final = {mode: rank for rank, mode in enumerate(Mode)}
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,7 +126,7 @@ def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     return Result(count=1)
 
 
-def forget(txn: WriteTxn, op: ForgetMirror) -> Result:
+def forget(txn: WriteTxn, _: Context, op: ForgetMirror) -> Result:
     """Delete a mirror's claim. count 1: there was one."""
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None:

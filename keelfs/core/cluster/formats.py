@@ -36,7 +36,7 @@ def require_known(number: int) -> None:
         raise CorruptState(f"the state has format {number}, and this release supports {OLDEST} to {NEWEST}: {advice}")
 
 
-def raise_to(txn: WriteTxn, op: RaiseFormat) -> Result:
+def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
     """EINVAL for a lower format. The outcome must not depend on NEWEST: log_format.py stops a node that lacks the format."""
     if op.format < of_state(txn):
         raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")

@@ -257,7 +257,7 @@ def _refusal(op: MirrorRecord, index: int, halted: str) -> Result:
     return Result(errno.EROFS, "another cluster has replaced the source")
 
 
-def keep(txn: WriteTxn, op: MirrorStore) -> Result:
+def keep(txn: WriteTxn, _: Context, op: MirrorStore) -> Result:
     """Set the mirror's store, or record that all data up to an index is in it. Raises FsError: EINVAL if this is not a mirror,
     ESTALE if the mirror's store was changed."""
     at = find(txn)
@@ -275,7 +275,7 @@ def keep(txn: WriteTxn, op: MirrorStore) -> Result:
     return Result(count=1)
 
 
-def relocate(txn: WriteTxn, op: MirrorSource) -> Result:
+def relocate(txn: WriteTxn, _: Context, op: MirrorSource) -> Result:
     """Record new addresses of the source. Raises FsError (ESTALE) unless this is a mirror of that cluster."""
     at = find(txn)
     if at is None or at.cluster != op.cluster:

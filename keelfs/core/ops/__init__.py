@@ -1,1 +1,1 @@
-"""The operations: functions `(txn, ctx, op) -> Result`, listed in OPS of machine.py. Each checks first, then writes."""
+"""The rules of the operations in entry.py: functions `(txn, ctx, op) -> Result`. Each checks first, then writes."""

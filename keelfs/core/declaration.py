@@ -1,0 +1,201 @@
+"""The facts that each operation (entry.py) and each read (operations.py) declares about itself.
+
+No other module lists operations in order to classify them: it selects them by these facts when it is imported. The facts have
+no defaults, so a declaration that leaves one out fails in mypy and at import.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import ClassVar, Final, NamedTuple, TypeVar, dataclass_transform
+
+from keelfs.core.model import Mode
+
+
+class Does(enum.Flag):
+    """What a request may do. Flags are slow to test, so select by them at import."""
+
+    NOTHING = 0
+    MAKE_INODE = enum.auto()  # with the number `ino`, in the directory `parent`
+    ADD_NAME = enum.auto()
+    REMOVE_NAME = enum.auto()
+    MOVE_DIRECTORY = enum.auto()  # or remove one
+    ORPHAN = enum.auto()  # leave an inode without a name, or give a name to such an inode
+    WRITE = enum.auto()  # change the bytes of a file that exists
+    SET_ATTRIBUTES = enum.auto()  # replace values that footprint.replaced must know
+    RESIZE = enum.auto()  # change what the inode `ino2`, or else `ino`, is charged for
+    REGRANT = enum.auto()  # change who can reach an inode, and all below it
+    ADD_SLICES = enum.auto()
+    BRING_DATA = enum.auto()  # make existing data reachable from another directory
+    COPY_TREE = enum.auto()  # of any size, with any owners
+    SUM_UP = enum.auto()  # depend on directories that it does not name, so leaseholders send their journals first
+    OPEN = enum.auto()  # its session holds the resulting file open
+    LOCK = enum.auto()  # take, release or await a file lock
+    CHANGE_SESSIONS = enum.auto()  # open or close sessions, or bring them from another Raft group
+
+
+class DiskUse(enum.Enum):
+    """When a node whose disk is nearly full refuses an operation."""
+
+    GROWS = enum.auto()  # always
+    SAVES = enum.auto()  # if the volume has snapshots, which keep what it changes
+    FREE = enum.auto()  # never
+
+
+class Despite(enum.Flag):
+    """The conditions that do not stop an operation."""
+
+    NOTHING = 0
+    DAMAGE = enum.auto()  # its volume is in quarantine (quarantine.py)
+    FENCE = enum.auto()  # another cluster has replaced this one (cluster/succession.py). It includes LOST_STORE
+    LOST_STORE = enum.auto()  # another cluster has claimed the volume's objects (metaserver/data/store_watch.py)
+    MOVE = enum.auto()  # its volume is frozen for a move between Raft groups (cluster/moves.py)
+
+
+class May(enum.Enum):
+    """What a grant's users need on an inode: one of these permission bits. The inode must also be inside the grant."""
+
+    SEE = ()
+    SEARCH = (1,)
+    WRITE = (2,)
+    READ = (4,)
+    READ_OR_RUN = (4, 1)
+    READ_OR_WRITE = (4, 2)
+    DEPENDS = None  # on the request; a function of metaserver/access/guard.py decides
+
+
+class ByNumber(NamedTuple):
+    """A field of a request that names an inode."""
+
+    field: str
+    may: May
+
+
+class ByName(NamedTuple):
+    """A field of a request that names a directory in which it uses a name. `existing`: the field with that name, if the request
+    may act on an inode that has it already. `each`: the list whose elements have these fields, if there are many names."""
+
+    field: str
+    may: May
+    existing: str = ""
+    each: str = ""
+
+
+class Leased(enum.Enum):
+    """Who serves a request if a mount has leased the inodes that it uses."""
+
+    HOLDER = enum.auto()  # the mount itself. Its changes go into the journal
+    SERVICE = enum.auto()  # the service, after the journal. For a change, the mount hands the inodes over
+    NEUTRAL = enum.auto()  # the service, after the journal. The change leaves the inodes as they are
+    UNRELATED = enum.auto()  # the service, which recalls no lease. A change follows the journal
+    OVERTAKES = enum.auto()  # the same, but the change does not follow the journal
+
+
+class Retry(enum.Enum):
+    """Whether a request moves on to a new session when its own has ended."""
+
+    ALWAYS = enum.auto()  # it is safe to repeat
+    IF_UNSENT = enum.auto()
+    NEVER = enum.auto()  # it depends on the session's locks, open files or seqs
+
+
+class Successor(enum.Enum):
+    """What the successor of a mount's process does with a change in progress (fuseclient/takeover/)."""
+
+    ONCE = enum.auto()  # completes it, and gives its result to the request that the kernel repeats
+    COMPLETE = enum.auto()  # only completes it
+    DROP = enum.auto()
+
+
+class Depends(enum.Enum):
+    """What the answer to a read depends on."""
+
+    INODE = enum.auto()  # the inode that it names, and its entries: a proxy answers under a shared lease
+    STATE = enum.auto()  # anything that a mirror has too
+    LEADER = enum.auto()  # tables that only the leader of the source has
+
+
+class ReadFacts(NamedTuple):
+    """A request that is not logged. `grant`: the least mode. `uses`: in the order in which the guard checks them. `timed`: a
+    program waits for it, and its duration tells the service's speed."""
+
+    does: Does
+    grant: Mode
+    uses: tuple[ByNumber | ByName, ...]
+    lease: Leased
+    retry: Retry
+    depends: Depends
+    timed: bool
+
+
+class Sent(NamedTuple):
+    """The further facts of an operation that clients send. See ReadFacts."""
+
+    grant: Mode
+    uses: tuple[ByNumber | ByName, ...]
+    lease: Leased
+    retry: Retry
+    takeover: Successor
+    timed: bool
+
+
+class Declaration(NamedTuple):
+    """An operation. It names its functions, so that a mount can know all operations and load the rules of only a few."""
+
+    kind: str  # its field in a Request (protos/meta.proto) if clients send it, otherwise in an Item (protos/raft.proto)
+    rules: str  # a function `(txn, ctx, op) -> Result`, by its path below keelfs.core
+    does: Does
+    disk: DiskUse
+    despite: Despite
+    visible: bool  # False: housekeeping, which the changelog shows only on request
+    since: int  # the format of the state from which it may enter the log (cluster/formats.py)
+    volume: str | None  # the function of volumes.py that finds its volume; None: the service itself never proposes it
+    sent: Sent | None  # None: only the service proposes it
+    fallback: str = ""  # the rules that apply when `rules` fail on damage, for an operation that must not fail
+
+
+class Op:
+    """The values of an operation."""
+
+    __slots__ = ()
+    declared: ClassVar[Declaration]
+
+
+_T = TypeVar("_T")
+_Op = TypeVar("_Op", bound=Op)
+
+#: By kind. Complete once entry.py is imported, so read it through operations.py.
+DECLARED: Final[dict[str, type[Op]]] = {}
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def value(cls: type[_T]) -> type[_T]:
+    """Make a frozen dataclass for the type checker. Nothing enforces that at run time, which makes it three times as fast."""
+    return dataclass(slots=True, unsafe_hash=True)(cls)
+
+
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+def operation(
+    kind: str,
+    rules: str,
+    does: Does,
+    disk: DiskUse,
+    despite: Despite,
+    *,
+    visible: bool,
+    since: int,
+    volume: str | None,
+    sent: Sent | None,
+    fallback: str = "",
+) -> Callable[[type[_Op]], type[_Op]]:
+    """Declare an operation, and make its class a `value`. The arguments are those of Declaration."""
+
+    def declare(cls: type[_Op]) -> type[_Op]:
+        assert kind not in DECLARED, f"{kind} is declared twice"
+        cls.declared = Declaration(kind, rules, does, disk, despite, visible, since, volume, sent, fallback)
+        DECLARED[kind] = made = value(cls)
+        return made
+
+    return declare

@@ -1,0 +1,98 @@
+"""All operations and reads, for the modules that select them by their facts (declaration.py). The reads are declared here."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from importlib import import_module
+from typing import Any, Final
+
+from keelfs.core.declaration import DECLARED, ByName, ByNumber, Depends, Does, Leased, May, ReadFacts, Retry, Sent
+from keelfs.core.entry import Op
+from keelfs.core.model import Mode
+
+#: By the name of the request's field in protos/meta.proto, like all "kinds".
+READS: Final[Mapping[str, ReadFacts]] = {
+    "getattr": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.ALWAYS, Depends.INODE,
+        timed=True),
+    "readlink": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.ALWAYS, Depends.INODE,
+        timed=True),
+    "listxattr": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.ALWAYS,
+        Depends.INODE, timed=True),
+    "access": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.ALWAYS, Depends.INODE,
+        timed=True),
+    "lookup": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER,
+        Retry.ALWAYS, Depends.INODE, timed=True),
+    "readdir": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ),), Leased.HOLDER, Retry.ALWAYS, Depends.INODE,
+        timed=True),
+    "read_slices": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ_OR_RUN),), Leased.HOLDER, Retry.ALWAYS,
+        Depends.INODE, timed=True),
+    "read_digests": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ_OR_RUN),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.INODE, timed=True),
+    "getxattr": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.ALWAYS, Depends.INODE,
+        timed=True),
+    "statfs": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "resolve": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("from", May.SEE),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "open": ReadFacts(Does.OPEN, Mode.READ_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.HOLDER, Retry.ALWAYS, Depends.STATE,
+        timed=True),
+    "file_urls": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ_OR_RUN),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "read_block": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ_OR_RUN),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "list_removed": ReadFacts(Does.SUM_UP, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
+    "list_snapshots": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEARCH),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "list_changed": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.STATE, timed=True),
+    "join_group": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
+    "probe_store": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
+    "slice_urls": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.STATE, timed=True),
+    "lock_wait": ReadFacts(Does.LOCK, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=False),
+    "return_room": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "confirm": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "await_heard": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=True),
+    "clone_progress": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "acquire_lease": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.LEADER, timed=True),
+    "get_lock": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (ByNumber("ino", May.READ_OR_WRITE),), Leased.SERVICE, Retry.ALWAYS,
+        Depends.LEADER, timed=True),
+    "reserve_room": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.SERVICE, Retry.ALWAYS,
+        Depends.LEADER, timed=True),
+    "check_copy": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.UNRELATED, Retry.ALWAYS,
+        Depends.LEADER, timed=False),
+    "report_owner": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
+    "claim_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
+}  # fmt: skip
+
+OPERATIONS: Final[Mapping[str, type[Op]]] = DECLARED
+#: The operations that clients send.
+CHANGES: Final[Mapping[str, Sent]] = {kind: op.declared.sent for kind, op in OPERATIONS.items() if op.declared.sent}
+REQUESTS: Final[Mapping[str, ReadFacts | Sent]] = {**READS, **CHANGES}
+
+
+def types_that(does: Does) -> frozenset[type[Op]]:
+    """The operations that do any of these things."""
+    return frozenset(op for op in OPERATIONS.values() if op.declared.does & does)
+
+
+def changes_that(does: Does) -> frozenset[str]:
+    """The kinds of clients' changes that do any of these things."""
+    return frozenset(kind for kind in CHANGES if OPERATIONS[kind].declared.does & does)
+
+
+def requests_that(does: Does) -> frozenset[str]:
+    """The kinds of changes and reads that do any of these things."""
+    return changes_that(does) | {kind for kind, read in READS.items() if read.does & does}
+
+
+def requests_with(fact: Leased | Retry | Mode) -> frozenset[str]:
+    """The kinds of changes and reads that declare this fact."""
+    return frozenset(kind for kind, facts in REQUESTS.items() if fact in facts)
+
+
+def function(path: str) -> Callable[..., Any]:
+    """Import a function that a declaration names."""
+    module, _, name = path.rpartition(".")
+    found: Callable[..., Any] = getattr(import_module(f"keelfs.core.{module}"), name)
+    return found
