@@ -4,8 +4,6 @@
 results into responses. Decoding is pure and total: the same bytes give the same operation when they arrive and when they are
 replayed. `accept` also refuses what must not enter the log. What is in the log has passed once and is not checked again
 (`decode_change`), so that a limit may be lowered without making an old log unreadable.
-
-CHANGES has one row for each kind of change.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FormatError
 from keelfs.core import entry as ops
+from keelfs.core import operations
 from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
 from keelfs.core.errors import CorruptState, FsError
@@ -32,6 +31,8 @@ from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
+
+    from google.protobuf.descriptor import Descriptor
 
     from keelfs.core.model import Inode
     from keelfs.core.reads import Slices
@@ -58,7 +59,16 @@ DIGEST_BYTES: Final = 32
 VERBATIM_BYTES_MAX: Final = 128
 PROTOCOL: Final = 1
 
+
+def messages_of(carrier: Any) -> dict[str, Descriptor]:
+    """The messages in the `oneof op` of a Request or an Item, by kind."""
+    return {one.name: one.message_type for one in carrier.DESCRIPTOR.oneofs_by_name["op"].fields if one.message_type}
+
+
 _KINDS: Final = {one.number: one.name for one in meta_pb2.Request.DESCRIPTOR.fields if one.containing_oneof}
+_MESSAGES: Final = messages_of(meta_pb2.Request)
+if _unmatched := _MESSAGES.keys() ^ operations.REQUESTS.keys():
+    raise TypeError(f"each request needs a message and a declaration, and these have only one: {sorted(_unmatched)}")
 _OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
@@ -253,38 +263,6 @@ def decode_cred(cred: meta_pb2.Cred) -> ops.Cred:
     return kept
 
 
-def _create(m: meta_pb2.Create) -> ops.Op:
-    return ops.Create(Ino(m.parent), m.name, m.mode, m.umask, m.exclusive, decode_cred(m.cred), m.ino)
-
-
-def _mkdir(m: meta_pb2.MkDir) -> ops.Op:
-    return ops.MkDir(Ino(m.parent), m.name, m.mode, m.umask, decode_cred(m.cred), m.ino)
-
-
-def _mknod(m: meta_pb2.MkNod) -> ops.Op:
-    return ops.MkNod(Ino(m.parent), m.name, m.mode, m.umask, m.rdev, decode_cred(m.cred), m.ino)
-
-
-def _symlink(m: meta_pb2.SymLink) -> ops.Op:
-    return ops.SymLink(Ino(m.parent), m.name, m.target, decode_cred(m.cred), m.ino)
-
-
-def _link(m: meta_pb2.Link) -> ops.Op:
-    return ops.Link(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
-
-
-def _unlink(m: meta_pb2.Unlink) -> ops.Op:
-    return ops.Unlink(Ino(m.parent), m.name, decode_cred(m.cred))
-
-
-def _rmdir(m: meta_pb2.RmDir) -> ops.Op:
-    return ops.RmDir(Ino(m.parent), m.name, decode_cred(m.cred), m.mark, m.mark_value)
-
-
-def _rename(m: meta_pb2.Rename) -> ops.Op:
-    return ops.Rename(Ino(m.parent), m.name, Ino(m.parent2), m.name2, m.flags, decode_cred(m.cred))
-
-
 def _checked(m: meta_pb2.SetAttr | meta_pb2.SetXattr | meta_pb2.RemoveXattr) -> ops.OwnerCheck:
     if not m.HasField("checked"):
         return ops.UNCHECKED
@@ -321,50 +299,6 @@ def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
     return ops.CommitSlices(Ino(m.ino), slices, m.mtime_ns, m.kill_priv, m.append, m.spills, m.extends, m.dated)
 
 
-def _setxattr(m: meta_pb2.SetXattr) -> ops.Op:
-    return ops.SetXattr(Ino(m.ino), m.name, m.value, m.flags, decode_cred(m.cred), _checked(m))
-
-
-def _removexattr(m: meta_pb2.RemoveXattr) -> ops.Op:
-    return ops.RemoveXattr(Ino(m.ino), m.name, decode_cred(m.cred), _checked(m))
-
-
-def _lease_ids(m: meta_pb2.LeaseIds) -> ops.Op:
-    return ops.LeaseIds(m.kind, m.count, tuple(m.returned))
-
-
-def _finish_deletes(m: meta_pb2.FinishDeletes) -> ops.Op:
-    return ops.FinishDeletes(tuple(m.slices))
-
-
-def _set_lock(m: meta_pb2.SetLock) -> ops.Op:
-    return ops.SetLock(Ino(m.ino), m.owner, m.kind, m.type, m.first, m.last, m.pid, m.wait)
-
-
-def _cancel_lock(m: meta_pb2.CancelLock) -> ops.Op:
-    return ops.CancelLock(m.seq)
-
-
-def _fallocate(m: meta_pb2.Fallocate) -> ops.Op:
-    return ops.Fallocate(Ino(m.ino), m.mode, m.offset, m.length, m.kill_priv)
-
-
-def _copy_range(m: meta_pb2.CopyRange) -> ops.Op:
-    return ops.CopyRange(Ino(m.ino), m.offset, Ino(m.ino2), m.offset2, m.length, m.kill_priv)
-
-
-def _tmpfile(m: meta_pb2.TmpFile) -> ops.Op:
-    return ops.TmpFile(Ino(m.parent), m.mode, m.umask, decode_cred(m.cred), m.ino)
-
-
-def _set_flags(m: meta_pb2.SetFlags) -> ops.Op:
-    return ops.SetFlags(Ino(m.ino), m.flags, decode_cred(m.cred))
-
-
-def _note_reads(m: meta_pb2.NoteReads) -> ops.Op:
-    return ops.NoteReads(tuple([Ino(ino) for ino in m.inodes]), m.atime_ns)
-
-
 def _compact_chunk(m: meta_pb2.CompactChunk) -> ops.Op:
     return ops.CompactChunk(Ino(m.ino), m.chunk, m.slice, tuple(zip(m.pos, m.len, strict=False)), m.digest, m.digests, m.fills)
 
@@ -374,65 +308,75 @@ def _repack(m: meta_pb2.Repack) -> ops.Op:
     return ops.Repack(m.slice, m.size, copies, tuple(zip(map(Ino, m.inodes), m.chunks, strict=False)), m.digests)
 
 
-def _clone(m: meta_pb2.Clone) -> ops.Op:
-    return ops.Clone(Ino(m.ino), Ino(m.parent), m.name, decode_cred(m.cred))
+#: How a field of an operation is copied from the message `m`, by its annotation.
+_COPIES: Final = {
+    **dict.fromkeys(("int", "Ino", "bool", "bytes", "str"), "m.{}"),
+    **{f"tuple[{element}, ...]": "tuple(m.{})" for element in ("int", "Ino", "bytes", "str")},
+    "Cred": "decode_cred(m.{})",
+    "OwnerCheck": "_checked(m)",
+}
 
 
-def _create_snapshot(m: meta_pb2.CreateSnapshot) -> ops.Op:
-    return ops.CreateSnapshot(Ino(m.ino), m.name, decode_cred(m.cred), m.path, m.scope, m.period)
+def message_fields(op: type[Any], message: Descriptor) -> dict[str, str]:
+    """For each field of an operation, that of its message. Raises TypeError unless the two have the same fields."""
+    known = message.fields_by_name
+    names = {name: name if name in known else f"{name}_id" for name in op.__slots__}  # `volume` may be `volume_id`
+    if set(names.values()) != set(known):
+        raise TypeError(f"{op.__name__} and {message.full_name} have different fields; make them equal, or write a decoder")
+    return names
 
 
-def _delete_snapshot(m: meta_pb2.DeleteSnapshot) -> ops.Op:
-    return ops.DeleteSnapshot(m.volume, m.number, decode_cred(m.cred))
-
-
-def _hold_snapshot(m: meta_pb2.HoldSnapshot) -> ops.Op:
-    return ops.HoldSnapshot(m.volume, m.number, m.hold, m.release, decode_cred(m.cred))
-
-
-def _schedule_snapshots(m: meta_pb2.ScheduleSnapshots) -> ops.Op:
-    return ops.ScheduleSnapshots(m.volume, Ino(m.ino), m.hourly, m.daily, m.weekly, decode_cred(m.cred))
+def copying_decoder(op: type[Any], message: Descriptor) -> Callable[[Any], ops.Op]:
+    """Generate the decoder of a message that has the fields of its operation. Like the methods of a dataclass it is compiled,
+    because a loop over the fields would slow every change down."""
+    arguments = [_COPIES[op.__annotations__[field]].format(name) for field, name in message_fields(op, message).items()]
+    scope = {"op": op, "decode_cred": decode_cred, "_checked": _checked}
+    decode: Callable[[Any], ops.Op] = eval(f"lambda m: op({', '.join(arguments)})", scope)
+    return decode
 
 
 class Change(NamedTuple):
     """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
 
     decode: Callable[[Any], ops.Op]
-    check: Callable[[Any], None] | None = None
+    check: Callable[[Any], None] | None
 
 
-CHANGES: Final = {  # by the name of the request's field
-    "create": Change(_create, _check_name),
-    "mkdir": Change(_mkdir, _check_name),
-    "mknod": Change(_mknod, _check_name),
-    "symlink": Change(_symlink, _check_symlink),
-    "link": Change(_link, _check_name),
-    "unlink": Change(_unlink, _check_name),
-    "rmdir": Change(_rmdir, _check_rmdir),
-    "rename": Change(_rename, _check_rename),
-    "setattr": Change(_setattr),
-    "commit_slices": Change(_commit_slices, _check_commit),
-    "create_files": Change(_create_files, _check_files),
-    "setxattr": Change(_setxattr, _check_setxattr),
-    "removexattr": Change(_removexattr, _check_xattr_name),
-    "lease_ids": Change(_lease_ids, _check_lease),
-    "finish_deletes": Change(_finish_deletes, _check_finish),
-    "set_lock": Change(_set_lock),
-    "cancel_lock": Change(_cancel_lock),
-    "fallocate": Change(_fallocate),
-    "copy_range": Change(_copy_range),
-    "tmpfile": Change(_tmpfile),
-    "set_flags": Change(_set_flags),
-    "note_reads": Change(_note_reads, _check_reads),
-    "compact_chunk": Change(_compact_chunk, _check_compact),
-    "repack": Change(_repack, _check_repack),
-    "clone": Change(_clone, _check_clone),
-    "create_snapshot": Change(_create_snapshot, _check_snapshot),
-    "delete_snapshot": Change(_delete_snapshot),
-    "hold_snapshot": Change(_hold_snapshot, _check_hold),
-    "schedule_snapshots": Change(_schedule_snapshots),
+#: The changes that need more than a check of `name`, or a decoder that does more than copy fields.
+_BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], ops.Op] | None]]] = {
+    "symlink": (_check_symlink, None),
+    "rmdir": (_check_rmdir, None),
+    "rename": (_check_rename, None),
+    "setattr": (None, _setattr),
+    "commit_slices": (_check_commit, _commit_slices),
+    "create_files": (_check_files, _create_files),
+    "setxattr": (_check_setxattr, None),
+    "removexattr": (_check_xattr_name, None),
+    "lease_ids": (_check_lease, None),
+    "finish_deletes": (_check_finish, None),
+    "note_reads": (_check_reads, None),
+    "compact_chunk": (_check_compact, _compact_chunk),
+    "repack": (_check_repack, _repack),
+    "clone": (_check_clone, None),
+    "create_snapshot": (_check_snapshot, None),
+    "hold_snapshot": (_check_hold, None),
 }
-_WITH_CRED: Final = frozenset(kind for kind in CHANGES if hasattr(getattr(meta_pb2.Request(), kind), "cred"))
+
+
+def _change(kind: str) -> Change:
+    """Raises TypeError if nothing would bound the size of the change in the log."""
+    op, message = operations.OPERATIONS[kind], _MESSAGES[kind]
+    check, decode = _BY_HAND.get(kind, (None, None))
+    unbounded = [name for name, held in op.__annotations__.items() if held.startswith(("bytes", "str", "tuple"))]
+    if check is None and unbounded:
+        if unbounded != ["name"]:
+            raise TypeError(f"{kind} needs a check in _BY_HAND that bounds {unbounded}")
+        check = _check_name
+    return Change(decode or copying_decoder(op, message), check)
+
+
+CHANGES: Final = {kind: _change(kind) for kind in operations.CHANGES}
+_WITH_CRED: Final = frozenset(kind for kind in CHANGES if "cred" in _MESSAGES[kind].fields_by_name)
 
 
 def accept(request: meta_pb2.Request, kind: str) -> ops.Op:

@@ -102,7 +102,7 @@ class MoveAdmin(GroupAdmin):
     async def MoveStep(self, request: admin_pb2.MoveStepRequest, call: Call) -> admin_pb2.MoveStepReply:
         leader_state = self._leader_state()
         kind = request.step.WhichOneof("op") or ""
-        op = log_format.SERVICE_OPS[kind].read(getattr(request.step, kind)) if kind in _STEPS else None
+        op = log_format.READERS[kind](getattr(request.step, kind)) if kind in _STEPS else None
         is_local_step = isinstance(op, ops.LeaveVolume) and op.step != Leave.OUTDATED
         if op is None or is_local_step or request.group != self._resources.config.group:
             raise AdminError(errno.EINVAL, "invalid", f"this is no step of a move to Raft group {self._resources.config.group}")

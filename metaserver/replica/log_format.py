@@ -1,16 +1,17 @@
 """The encoding of log entries, as used in the Raft log, the changelog and a mirror's records.
 
 An entry consists of its time and its items (protos/raft.proto). An item is either a client's request as received, which
-keelfs/protocol/wire.py decodes, or one of the service's own operations. Those are encoded and decoded here, with one row of
-SERVICE_OPS for each. Decoding is pure and total: the same bytes give the same operation on every node and on every replay.
+keelfs/protocol/wire.py decodes, or one of the service's own operations. Those are encoded and decoded here.
+Decoding is pure and total: the same bytes give the same operation on every node and on every replay.
 """
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError
 
 from keelfs.core import codec, volumes
@@ -18,12 +19,16 @@ from keelfs.core import entry as ops
 from keelfs.core.cluster import formats
 from keelfs.core.errors import CorruptState
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner, LoadOrigin
-from keelfs.core.model import ClonePiece, Correction, Ino, KeyChange, Limits
+from keelfs.core.model import ClonePiece, Correction, KeyChange, Limits
+from keelfs.core.operations import OPERATIONS
 from keelfs.protocol import wire
 from keelfs.protos import dump_pb2, meta_pb2, raft_pb2, wide_times
 
 #: An item, the client's request that it was decoded from, and whatever else its owner keeps with it.
 _Logged = tuple[ops.Item, bytes | None, *tuple[object, ...]]
+
+_Read = Callable[[Any], ops.Op]
+_Write = Callable[[Any, Any], None]
 
 _REGULAR: Final = 8
 
@@ -36,10 +41,6 @@ def _set_quota(m: raft_pb2.SetQuota) -> ops.Op:
         None if m.unset else Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes)
     )
     return ops.SetQuota(m.volume_id, m.kind, m.number, limits)
-
-
-def _remove_tree(m: raft_pb2.RemoveTree) -> ops.Op:
-    return ops.RemoveTree(Ino(m.parent), m.name, m.for_good, wire.decode_cred(m.cred), m.split)
 
 
 def _mirror_record(m: raft_pb2.MirrorRecord) -> ops.Op:
@@ -133,11 +134,6 @@ def _write_set_quota(m: raft_pb2.SetQuota, op: ops.SetQuota) -> None:
         m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes = op.limits
 
 
-def _write_remove_tree(m: raft_pb2.RemoveTree, op: ops.RemoveTree) -> None:
-    m.parent, m.name, m.for_good, m.split = op.parent, op.name, op.for_good, op.split
-    _write_cred(m.cred, op.cred)
-
-
 def _write_begin_load(m: raft_pb2.BeginLoad, op: ops.BeginLoad) -> None:
     m.name, m.settings_json, m.dump, m.nodes_max = op.name, op.settings_json, op.dump, op.nodes_max
     for one in op.origins:
@@ -179,126 +175,61 @@ def _write_turn_mirror(m: raft_pb2.TurnMirror, op: ops.TurnMirror) -> None:
     m.cluster, m.source, m.index, m.digest, m.payload = op.cluster, op.source, op.entry.index, op.digest, op.payload
 
 
-def _write_cred(m: meta_pb2.Cred, cred: ops.Cred) -> None:
-    m.uid, m.gid, m.enforce = cred.uid, cred.gid, cred.enforce
-    m.groups.extend(cred.groups)
-
-
-class _Own(NamedTuple):
-    kind: type[ops.Op]
-    read: Callable[[Any], ops.Op]
-    write: Callable[[Any, Any], None]
-
-
-def _same(kind: type[Any]) -> _Own:
-    """An operation whose message has the same fields; only `volume` is called `volume_id` there."""
-    names = {field.name: "volume_id" if field.name == "volume" else field.name for field in dataclasses.fields(kind)}
-
-    def read(m: Any) -> ops.Op:
-        values = [getattr(m, name) for name in names.values()]
-        found: ops.Op = kind(*[value if isinstance(value, int | str | bytes) else tuple(value) for value in values])
-        return found
+def _copying_writer(op_type: type[ops.Op], message: Descriptor) -> _Write:
+    """The writer of a message that has the fields of its operation."""
+    names = wire.message_fields(op_type, message)
 
     def write(m: Any, op: Any) -> None:
         for field, name in names.items():
             value = getattr(op, field)
             if isinstance(value, tuple):
                 getattr(m, name).extend(value)
+            elif isinstance(value, ops.Cred | ops.OwnerCheck):
+                if value != ops.UNCHECKED:
+                    getattr(m, name).CopyFrom(type(getattr(m, name))(**dataclasses.asdict(value)))
             else:
                 setattr(m, name, value)
 
-    return _Own(kind, read, write)
+    return write
 
 
-SERVICE_OPS: Final = {  # by the name of the item's field
-    "open_session": _same(ops.OpenSession),
-    "close_session": _same(ops.CloseSession),
-    "create_volume": _same(ops.CreateVolume),
-    "destroy_volume": _same(ops.DestroyVolume),
-    "set_volume": _same(ops.SetVolume),
-    "set_quota": _Own(ops.SetQuota, _set_quota, _write_set_quota),
-    "set_junction": _same(ops.SetJunction),
-    "remove_tree": _Own(ops.RemoveTree, _remove_tree, _write_remove_tree),
-    "sweep": _same(ops.Sweep),
-    "reap": _same(ops.Reap),
-    "begin_load": _Own(ops.BeginLoad, _begin_load, _write_begin_load),
-    "load_nodes": _Own(ops.LoadNodes, _load_nodes, _write_load_nodes),
-    "finish_load": _same(ops.FinishLoad),
-    "repair": _Own(ops.Repair, decode_repair, fill_repair),
-    "grow_clone": _Own(ops.GrowClone, _grow_clone, _write_grow_clone),
-    "drop_clone": _same(ops.DropClone),
-    "recharge": _same(ops.Recharge),
-    "mirror_record": _Own(ops.MirrorRecord, _mirror_record, _write_mirror_record),
-    "end_mirror": _same(ops.EndMirror),
-    "mirror_store": _same(ops.MirrorStore),
-    "mirror_source": _same(ops.MirrorSource),
-    "turn_mirror": _Own(ops.TurnMirror, _turn_mirror, _write_turn_mirror),
-    "note_mirror": _same(ops.NoteMirror),
-    "forget_mirror": _same(ops.ForgetMirror),
-    "fence": _same(ops.Fence),
-    "add_grant": _same(ops.AddGrant),
-    "revoke_grant": _same(ops.RevokeGrant),
-    "skip_numbers": _same(ops.SkipNumbers),
-    "leave_volume": _same(ops.LeaveVolume),
-    "receive_volume": _same(ops.ReceiveVolume),
-    "raise_numbers": _same(ops.RaiseNumbers),
-    "raise_format": _same(ops.RaiseFormat)._replace(read=_raise_format),
-    "set_backups": _same(ops.SetBackups),
-    "note_rehearsal": _same(ops.NoteRehearsal),
-    "set_group": _same(ops.SetGroup),
-    "set_place": _same(ops.SetPlace),
-    "join_catalog": _same(ops.JoinCatalog),
+#: The readers and writers that do more than copy fields.
+_BY_HAND: Final[dict[str, tuple[_Read, _Write | None]]] = {
+    "set_quota": (_set_quota, _write_set_quota),
+    "begin_load": (_begin_load, _write_begin_load),
+    "load_nodes": (_load_nodes, _write_load_nodes),
+    "repair": (decode_repair, fill_repair),
+    "grow_clone": (_grow_clone, _write_grow_clone),
+    "mirror_record": (_mirror_record, _write_mirror_record),
+    "turn_mirror": (_turn_mirror, _write_turn_mirror),
+    "raise_format": (_raise_format, None),
 }
-_FIELDS: Final = {row.kind: name for name, row in SERVICE_OPS.items()}
+_MESSAGES: Final = wire.messages_of(raft_pb2.Item) | wire.messages_of(meta_pb2.Request)
+#: Of the operations that only the service proposes.
+READERS: Final[dict[str, _Read]] = {
+    kind: _BY_HAND[kind][0] if kind in _BY_HAND else wire.copying_decoder(op, _MESSAGES[kind])
+    for kind, op in OPERATIONS.items()
+    if op.declared.sent is None
+}
+#: Of all that it proposes.
+_WRITERS: Final[dict[str, _Write]] = {
+    kind: (_BY_HAND[kind][1] if kind in _BY_HAND else None) or _copying_writer(op, _MESSAGES[kind])
+    for kind, op in OPERATIONS.items()
+    if op.declared.volume is not None
+}
 
 
 def encode_service_op(item: raft_pb2.Item, op: ops.Op) -> None:
-    """Write one of the service's own ops into a log item."""
-    name = _FIELDS.get(type(op))
-    if name is None:
-        item.client = _encode_change(op)
-        return
-    field = getattr(item, name)
-    field.SetInParent()
-    SERVICE_OPS[name].write(field, op)
-
-
-def _encode_change(op: ops.Op) -> bytes:
-    """Encode an operation that both clients and the service use: removing slices from the delete queue, restoring from the
-    trash, snapshots."""
-    request = meta_pb2.Request()
-    match op:
-        case ops.FinishDeletes():
-            request.finish_deletes.SetInParent()
-            request.finish_deletes.slices.extend(op.slices)
-        case ops.Rename():
-            moved = request.rename
-            moved.SetInParent()
-            moved.parent, moved.name, moved.flags = op.parent, op.name, op.flags
-            moved.parent2, moved.name2 = op.parent2, op.name2
-            _write_cred(moved.cred, op.cred)
-        case ops.RemoveXattr():
-            request.removexattr.SetInParent()
-            request.removexattr.ino, request.removexattr.name = op.ino, op.name
-            _write_cred(request.removexattr.cred, op.cred)
-        case ops.CreateSnapshot():
-            created = meta_pb2.CreateSnapshot(ino=op.ino, name=op.name, path=op.path, scope=op.scope, period=op.period)
-            request.create_snapshot.CopyFrom(created)
-            _write_cred(request.create_snapshot.cred, op.cred)
-        case ops.DeleteSnapshot():
-            request.delete_snapshot.volume, request.delete_snapshot.number = op.volume, op.number
-            _write_cred(request.delete_snapshot.cred, op.cred)
-        case ops.HoldSnapshot():
-            held = request.hold_snapshot
-            held.volume, held.number, held.hold, held.release = op.volume, op.number, op.hold, op.release
-            _write_cred(held.cred, op.cred)
-        case ops.ScheduleSnapshots():
-            kept = request.schedule_snapshots
-            kept.volume, kept.ino, kept.hourly, kept.daily, kept.weekly = op.volume, op.ino, op.hourly, op.daily, op.weekly
-            _write_cred(kept.cred, op.cred)
-        case _:
-            raise TypeError(f"{type(op).__name__} is no operation of the service")
-    return request.SerializeToString()
+    """Write an operation of the service into a log item. One that clients send too is written as a request."""
+    kind = op.declared.kind
+    if kind not in _WRITERS:
+        raise TypeError(f"{type(op).__name__} is no operation of the service")
+    carrier = item if kind in READERS else meta_pb2.Request()
+    message = getattr(carrier, kind)
+    message.SetInParent()
+    _WRITERS[kind](message, op)
+    if carrier is not item:
+        item.client = carrier.SerializeToString()
 
 
 # --- entries ---------------------------------------------------------------------------------------------------------
@@ -309,10 +240,9 @@ def _decode_item(item: raft_pb2.Item) -> ops.Item:
     if kind == "client":
         op, at_ns, after, is_late = wire.decode_change(item.client)
         return ops.Item(item.session, item.seq, item.acked_seq, op, at_ns, item.identity, after, is_late)
-    own = SERVICE_OPS.get(kind) if kind else None
-    if kind is None or own is None:
+    if kind not in READERS:
         raise CorruptState(f"a log item holds no operation that this version knows: {formats.INSTALL_NEWER}")
-    return ops.Item(item.session, item.seq, item.acked_seq, own.read(getattr(item, kind)), 0, item.identity)
+    return ops.Item(item.session, item.seq, item.acked_seq, READERS[kind](getattr(item, kind)), 0, item.identity)
 
 
 def decode_entry(index: int, payload: bytes) -> ops.Entry:

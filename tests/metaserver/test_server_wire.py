@@ -13,6 +13,7 @@ from keelfs.core import machine
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import ClonePiece, CopiedRange, Ino, Inode
+from keelfs.core.operations import OPERATIONS
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.serving.queries import QUERIES
 from keelfs.metaserver.session import cache_interest
@@ -191,9 +192,9 @@ def test_every_operation_has_all_its_rows():
     """Those that docs/ARCHITECTURE.md names under "Adding an operation"."""
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
     assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
-    assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.SERVICE_OPS}
+    assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.READERS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
-    of_service = {row.kind for row in log_format.SERVICE_OPS.values()}
+    of_service = {OPERATIONS[kind] for kind in log_format.READERS}
     assert set(machine.OPS) == of_clients | of_service
     without_inode = {ops.LeaseIds, ops.FinishDeletes, ops.CancelLock, ops.NoteReads, ops.Repack}
     assert of_clients - set(cache_interest.INVALIDATIONS) == without_inode  # nothing that a mount could have cached
