@@ -12,6 +12,8 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from keelfs.client.attr import Attr
+from keelfs.core.declaration import Successor
+from keelfs.core.operations import changes_with
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import RecordedRequests
 from keelfs.fuseclient.takeover.slots import Record, Section
@@ -19,7 +21,7 @@ from keelfs.fuseclient.takeover.writes import FileWrites, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
-_DISPENSABLE: Final = frozenset(("lease_ids", "note_reads", "finish_deletes", "compact_chunk", "repack", "cancel_lock"))
+_DISPENSABLE: Final = changes_with(Successor.DROP)
 BATCH: Final = "create_files"
 _SEQS: Final = 1024  # the session's record is written again after this many changes
 _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()

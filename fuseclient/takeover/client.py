@@ -19,7 +19,9 @@ from keelfs.client.session.meta_client import LeaseRouter, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
 from keelfs.client.volume_url import VolumeUrl
+from keelfs.core.declaration import Does, Successor
 from keelfs.core.footprint import NOTHING_SEEN
+from keelfs.core.operations import changes_that, changes_with
 from keelfs.fuseclient.takeover.changes import BATCH, RecordedChange, SavedSession
 from keelfs.fuseclient.takeover.records import VolumeRecords
 from keelfs.fuseclient.takeover.requests import CURRENT
@@ -28,14 +30,9 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
-_OPENING: Final = ("create", "tmpfile")
+_OPENING: Final = sorted(changes_that(Does.OPEN))
 #: Changes that a request of the kernel must make only once. Commits have writes.py; locking again changes nothing.
-_ONCE: Final = frozenset(
-    (
-        *(*_OPENING, "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename"),
-        *("setattr", "setxattr", "removexattr", "set_flags", "fallocate", "copy_range"),
-    )
-)
+_ONCE: Final = changes_with(Successor.ONCE)
 #: How long files that an earlier worker has created stay open for the requests that the kernel sends again.
 _CREATED_S: Final = 10.0
 

@@ -57,13 +57,13 @@ class Despite(enum.Flag):
 class May(enum.Enum):
     """What a grant's users need on an inode: one of these permission bits. The inode must also be inside the grant."""
 
-    SEE = ()
-    SEARCH = (1,)
-    WRITE = (2,)
-    READ = (4,)
-    READ_OR_RUN = (4, 1)
-    READ_OR_WRITE = (4, 2)
-    DEPENDS = None  # on the request; a function of metaserver/access/guard.py decides
+    SEE = 0
+    SEARCH = 1
+    WRITE = 2
+    READ = 4
+    READ_OR_RUN = 4 | 1
+    READ_OR_WRITE = 4 | 2
+    DEPENDS = -1  # on the request; a function of metaserver/access/guard.py decides
 
 
 class ByNumber(NamedTuple):
@@ -194,6 +194,8 @@ def operation(
 
     def declare(cls: type[_Op]) -> type[_Op]:
         assert kind not in DECLARED, f"{kind} is declared twice"
+        # Rules that hold for all operations, such as those of snapshots and of the changelog, find the inodes by these names.
+        assert sent is None or {use.field for use in sent.uses} <= {"ino", "ino2", "parent", "parent2"}, kind
         cls.declared = Declaration(kind, rules, does, disk, despite, visible, since, volume, sent, fallback)
         DECLARED[kind] = made = value(cls)
         return made

@@ -12,10 +12,12 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.core import codec, keys
 from keelfs.core.data.extents import EXTENT_CHARGE
+from keelfs.core.declaration import ByName, ByNumber, Does, Leased
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
+from keelfs.core.operations import REQUESTS, changes_that, changes_with, requests_with
 from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
@@ -37,7 +39,7 @@ GROUP: Final = 1 << 32
 #: As `Request.seen`: the change conflicts with any contents.
 NOTHING_SEEN: Final = 1
 #: Changes that replace attribute values.
-REPLACING: Final = frozenset(("setattr", "setxattr", "removexattr", "set_flags"))
+REPLACING: Final = changes_that(Does.SET_ATTRIBUTES)
 _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
 _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
@@ -52,34 +54,31 @@ class Fields(NamedTuple):
     batch: str = ""
 
 
-_INODE: Final = Fields(inodes=("ino",))
-_NEW_NAME: Final = Fields(parents=("parent",))
-_NAME: Final = Fields(parents=("parent",), names=("name",))
+def _fields(uses: tuple[ByNumber | ByName, ...]) -> Fields:
+    named = [use for use in uses if isinstance(use, ByName)]
+    return Fields(
+        inodes=tuple(use.field for use in uses if isinstance(use, ByNumber)),
+        parents=tuple(use.field for use in named),
+        names=tuple(use.existing for use in named if use.existing),
+        batch=named[0].each if named else "",
+    )
 
-#: No lease concerns a request that is missing here.
-FIELDS: Final[dict[str, Fields]] = {
-    **dict.fromkeys(("getattr", "access", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr"), _INODE),
-    **dict.fromkeys(("setattr", "commit_slices", "setxattr", "removexattr", "set_flags", "fallocate", "compact_chunk"), _INODE),
-    **dict.fromkeys(("set_lock", "get_lock", "reserve_room"), _INODE),
-    **dict.fromkeys(("mkdir", "mknod", "symlink", "tmpfile"), _NEW_NAME),
-    **dict.fromkeys(("lookup", "create", "unlink", "rmdir"), _NAME),
-    **dict.fromkeys(("link", "clone"), Fields(inodes=("ino",), parents=("parent",))),
-    "rename": Fields(parents=("parent", "parent2"), names=("name", "name2")),
-    "copy_range": Fields(inodes=("ino", "ino2")),
-    "repack": Fields(),  # has a list of inodes
-    "create_files": Fields(parents=("parent",), batch="files"),
-}
+
+_UNRELATED: Final = requests_with(Leased.UNRELATED) | requests_with(Leased.OVERTAKES)
+#: The requests that a lease concerns.
+FIELDS: Final = {kind: _fields(facts.uses) for kind, facts in REQUESTS.items() if kind not in _UNRELATED}
+#: Changes that a mount can make under a lease.
+JOURNALED: Final = changes_with(Leased.HOLDER)
 #: Changes of inodes that only the service can make. A copy has no data that a mount could set aside if it came late.
-REMOTE: Final = frozenset(("clone", "copy_range", "compact_chunk", "repack"))
-#: Requests that make an inode.
-CREATING: Final = frozenset(("create", "mkdir", "mknod", "symlink", "tmpfile"))
+REMOTE: Final = changes_with(Leased.SERVICE)
 #: Changes that name an inode and leave it as it is.
-NEUTRAL: Final = frozenset(("set_lock", "tmpfile"))
-
-
-def is_journaled(kind: str) -> bool:
-    """Whether a mount can make this kind of change under a lease."""
-    return kind in FIELDS and kind not in REMOTE and kind not in NEUTRAL
+NEUTRAL: Final = changes_with(Leased.NEUTRAL)
+#: Requests that make one inode.
+CREATING: Final = frozenset(kind for kind in changes_that(Does.MAKE_INODE) if not FIELDS[kind].batch)
+#: Changes that take a name from an inode.
+REMOVING: Final = changes_that(Does.REMOVE_NAME)
+#: Changes in a journal that write to a file.
+WRITING: Final = changes_that(Does.WRITE) & JOURNALED
 
 
 def _parts(kind: str, message: Any) -> Sequence[Any]:
@@ -149,6 +148,8 @@ def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
         return b" ".join([b"%x" % value for bit, value in values if message.valid & bit])
     if kind == "set_flags":
         return b"%x" % inode.flags
+    if not hasattr(message, "name"):  # of an extended attribute
+        return b"%x %x %x %x" % (inode.mode, inode.uid, inode.gid, inode.flags)
     value: bytes | None
     if message.name in (acl.ACCESS, acl.DEFAULT):
         number = inode.acl if message.name == acl.ACCESS else inode.default_acl
@@ -162,7 +163,7 @@ def overwrites(kind: str, message: Any) -> bool:
     """Whether a change from a journal replaces the contents or the mtime of the file that it names. An append does not."""
     if kind == "commit_slices":
         return not message.append
-    return kind == "fallocate" or (kind == "setattr" and bool(message.valid & _CONTENTS))
+    return kind in WRITING or (kind == "setattr" and bool(message.valid & _CONTENTS))
 
 
 def written(kind: str, message: Any) -> list[int]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, Final
 
-from keelfs.core.declaration import DECLARED, ByName, ByNumber, Depends, Does, Leased, May, ReadFacts, Retry, Sent
+from keelfs.core.declaration import DECLARED, ByName, ByNumber, Depends, Does, Leased, May, ReadFacts, Retry, Sent, Successor
 from keelfs.core.entry import Op
 from keelfs.core.model import Mode
 
@@ -86,9 +86,14 @@ def requests_that(does: Does) -> frozenset[str]:
     return changes_that(does) | {kind for kind, read in READS.items() if read.does & does}
 
 
-def requests_with(fact: Leased | Retry | Mode) -> frozenset[str]:
+def requests_with(fact: Leased | Retry | Mode | Depends) -> frozenset[str]:
     """The kinds of changes and reads that declare this fact."""
     return frozenset(kind for kind, facts in REQUESTS.items() if fact in facts)
+
+
+def changes_with(fact: Leased | Retry | Successor) -> frozenset[str]:
+    """The kinds of clients' changes that declare this fact."""
+    return frozenset(kind for kind, facts in CHANGES.items() if fact in facts)
 
 
 def function(path: str) -> Callable[..., Any]:

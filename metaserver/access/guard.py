@@ -3,8 +3,8 @@
 The guard sees a request before anything else does, so a refused request recalls no lease and never enters the log. A stream
 with a plain grant has no guard: the core and the queries keep every session in its volume.
 
-RULES has one row for each request of protos/meta.proto. The guard checks the permissions of reads, and of changes that name no
-user. For the other changes it sets `Cred.enforce`, and the core checks them when it applies them (invariant A3).
+Each request declares what it needs (core/declaration.py). The guard checks the permissions of reads, and of changes that name
+no user. For the other changes it sets `Cred.enforce`, and the core checks them when it applies them (invariant A3).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.core import footprint, keys, reads
 from keelfs.core.access.grant import Grant, Mode, components
 from keelfs.core.context import gone
+from keelfs.core.declaration import May
 from keelfs.core.entry import LOCK_FLOCK, LOCK_RECORD, RENAME_NOREPLACE, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode.ancestors import REACH
@@ -26,6 +27,7 @@ from keelfs.core.inode.inode_flags import APPEND, require_free
 from keelfs.core.inode.permission import EXEC, READ, WRITE
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import NAME_MAX, Inode
+from keelfs.core.operations import REQUESTS
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots
 from keelfs.core.tree import directory, inode_creation
@@ -36,6 +38,7 @@ from keelfs.protos import meta_pb2 as pb
 
 #: Running a program reads it.
 _CONTENTS: Final = (READ, EXEC)
+_PARENT: Final = (EXEC,)
 _V: Final = SetAttrValid
 _NOW: Final = int(_V.ATIME_NOW | _V.MTIME_NOW)
 _TOUCH: Final = int(_NOW | _V.ATIME | _V.MTIME)
@@ -68,7 +71,7 @@ class Guard:
             raise self.wrong_mode()
         for field, masks in rule.inodes.items():
             ino = getattr(message, field)
-            if masks is not _PARENT or not self.subtree.may_enter(ino):
+            if masks != _PARENT or not self.subtree.may_enter(ino):
                 self.require(ino, *masks)
         if rule.more is not None:
             rule.more(self, message)
@@ -337,54 +340,51 @@ def _rewrite(guard: Guard, ino: int) -> None:
         raise FsError(errno.EPERM, f"only its owner may compact inode {ino}")
 
 
+#: What requests need besides the permissions that they declare. Each raises FsError, or alters the message.
+_MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
+    "lookup": _lookup,
+    "resolve": _resolve,
+    "readdir": _readdir,
+    "open": _open,
+    "probe_store": _probe_store,
+    "getxattr": _getxattr,
+    "set_lock": _set_lock,
+    "link": _link,
+    "setattr": _setattr,
+    "commit_slices": _commit_slices,
+    "fallocate": _only_read_write,
+    "copy_range": _copy_range,
+    "compact_chunk": _compact_chunk,
+    "note_reads": _note_reads,
+    "rename": _rename,
+    "create_files": _create_files,
+    "repack": _repack,
+    **dict.fromkeys(("list_removed", "list_snapshots"), _list_own),
+    **dict.fromkeys(("create_snapshot", "schedule_snapshots"), _create_snapshot),
+    **dict.fromkeys(("delete_snapshot", "hold_snapshot"), _change_snapshot),
+}
+
+
 class RequestRule(NamedTuple):
     """What a request needs. `inodes`: the fields that name inodes, each with the permissions of which one is needed; with none,
-    the inode only has to be inside. `more` raises FsError, or alters the message."""
+    the inode only has to be inside."""
 
     mode: Mode
-    inodes: Mapping[str, tuple[int, ...]] = {}
-    more: Callable[[Guard, Any], None] | None = None
+    inodes: Mapping[str, tuple[int, ...]]
+    more: Callable[[Guard, Any], None] | None
 
 
-_R, _A, _W = Mode.READ_ONLY, Mode.APPEND_ONLY, Mode.READ_WRITE
-_PARENT: Final = (EXEC,)
+def _masks(may: May) -> tuple[int, ...]:
+    return tuple(mask for mask in (READ, WRITE, EXEC) if mask & may.value)
 
-RULES: Final[dict[str, RequestRule]] = {
-    **dict.fromkeys(("lock_wait", "cancel_lock", "return_room", "confirm", "await_heard", "clone_progress"), RequestRule(_R)),
-    **dict.fromkeys(("getattr", "readlink", "listxattr", "statfs", "access", "acquire_lease"), RequestRule(_R, {"ino": ()})),
-    "lookup": RequestRule(_R, {"parent": _PARENT}, _lookup),
-    "resolve": RequestRule(_R, {"from": ()}, _resolve),
-    "readdir": RequestRule(_R, {"ino": (READ,)}, _readdir),
-    "open": RequestRule(_R, more=_open),
-    **dict.fromkeys(("read_slices", "file_urls", "read_block", "read_digests"), RequestRule(_R, {"ino": _CONTENTS})),
-    "list_removed": RequestRule(_R, more=_list_own),
-    "list_snapshots": RequestRule(_R, {"ino": _PARENT}, _list_own),
-    "list_changed": RequestRule(_R, {"ino": (READ,)}),
-    "join_group": RequestRule(_R),
-    "probe_store": RequestRule(_R, more=_probe_store),
-    "getxattr": RequestRule(_R, {"ino": ()}, _getxattr),
-    "get_lock": RequestRule(_R, {"ino": (READ, WRITE)}),
-    "set_lock": RequestRule(_R, more=_set_lock),
-    **dict.fromkeys(("create", "mkdir", "mknod", "symlink", "tmpfile"), RequestRule(_A, {"parent": _PARENT})),
-    "link": RequestRule(_A, {"parent": _PARENT}, _link),
-    "clone": RequestRule(_A, {"ino": (), "parent": _PARENT}),
-    "setattr": RequestRule(_A, {"ino": ()}, _setattr),
-    "commit_slices": RequestRule(_A, {"ino": (WRITE,)}, _commit_slices),
-    "reserve_room": RequestRule(_A, {"ino": (WRITE,)}),
-    "fallocate": RequestRule(_A, {"ino": (WRITE,)}, _only_read_write),
-    "copy_range": RequestRule(_A, {"ino": (READ,), "ino2": (WRITE,)}, _copy_range),
-    "check_copy": RequestRule(_A, {"ino": (WRITE,)}),
-    "compact_chunk": RequestRule(_A, more=_compact_chunk),
-    "lease_ids": RequestRule(_A),
-    "report_owner": RequestRule(_A),
-    "slice_urls": RequestRule(_A),
-    "note_reads": RequestRule(_A, more=_note_reads),
-    **dict.fromkeys(("unlink", "rmdir"), RequestRule(_W, {"parent": _PARENT})),
-    "rename": RequestRule(_W, {"parent2": _PARENT}, _rename),
-    **dict.fromkeys(("setxattr", "removexattr", "set_flags"), RequestRule(_W, {"ino": ()})),
-    **dict.fromkeys(("create_snapshot", "schedule_snapshots"), RequestRule(_W, {"ino": ()}, _create_snapshot)),
-    **dict.fromkeys(("delete_snapshot", "hold_snapshot"), RequestRule(_W, more=_change_snapshot)),
-    "create_files": RequestRule(_W, more=_create_files),  # it sets times
-    "repack": RequestRule(_W, more=_repack),
-    **dict.fromkeys(("claim_deletes", "finish_deletes"), RequestRule(_W)),
-}
+
+def _rule(kind: str) -> RequestRule:
+    """Raises TypeError if nothing would check one of the request's inodes."""
+    facts = REQUESTS[kind]
+    inodes = {use.field: _masks(use.may) for use in facts.uses if use.may is not May.DEPENDS}
+    if len(inodes) < len(facts.uses) and kind not in _MORE:
+        raise TypeError(f"{kind} declares May.DEPENDS, so it needs a function in _MORE")
+    return RequestRule(facts.grant, inodes, _MORE.get(kind))
+
+
+RULES: Final = {kind: _rule(kind) for kind in REQUESTS}

@@ -17,8 +17,10 @@ from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.paced import paced
 from keelfs.core import reads
+from keelfs.core.declaration import Does
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
+from keelfs.core.operations import OPERATIONS, changes_that
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import Scope
 from keelfs.metaserver.changelog.block import Damaged
@@ -36,15 +38,9 @@ _DETAIL_MAX: Final = 1024
 _WIDE_TIMES: Final = ("atime", "mtime")
 
 #: Operations without an effect that programs could see in the files.
-_HOUSEKEEPING: Final = frozenset(
-    {
-        *("lease_ids", "skip_numbers", "finish_deletes", "note_reads", "reap", "recharge"),
-        *("set_lock", "cancel_lock", "note_mirror", "note_rehearsal", "repack"),
-        *("leave_volume", "receive_volume", "raise_numbers"),
-    }
-)
+_HOUSEKEEPING: Final = frozenset(kind for kind, op in OPERATIONS.items() if not op.declared.visible)
 
-_REMOVING: Final = frozenset({"unlink", "rmdir"})
+_REMOVING: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
 
 
 class Wanted(NamedTuple):

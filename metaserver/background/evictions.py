@@ -14,10 +14,12 @@ from typing import Final, NamedTuple
 
 from keelfs.core import entry as ops
 from keelfs.core import keys
+from keelfs.core.declaration import DiskUse, Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import ledger
 from keelfs.core.model import Ino, Usage
+from keelfs.core.operations import types_that
 from keelfs.core.ops.set_quota import OWNERS
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn
@@ -28,11 +30,8 @@ VICTIMS_MAX: Final = 100
 _LATER_S: Final = 0.02
 _PAGE: Final = 200
 _CURSORS_MAX: Final = 10_000
-_REMOVING: Final = (ops.Unlink, ops.RmDir, ops.Rename, ops.RemoveTree)
-_GROWING: Final = (
-    *(ops.Create, ops.MkDir, ops.MkNod, ops.SymLink, ops.TmpFile, ops.Clone),
-    *(ops.CreateFiles, ops.CommitSlices, ops.Fallocate, ops.CopyRange, ops.SetXattr),
-)
+_REMOVING: Final = types_that(Does.REMOVE_NAME)
+_GROWING: Final = {op for op in types_that(Does.MAKE_INODE | Does.COPY_TREE | Does.RESIZE) if op.declared.disk is DiskUse.GROWS}
 
 
 class Victim(NamedTuple):

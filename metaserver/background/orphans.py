@@ -15,8 +15,10 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
+from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino
+from keelfs.core.operations import types_that
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
@@ -26,8 +28,6 @@ _log = get_logger(__name__)
 BATCH: Final = 256
 CHUNKS_PER_REAP: Final = 256  # chunk records removed from one inode per step
 _RETRY_S: Final = 1.0
-#: Operations that take away an inode's last name, make one without a name, or give it a name.
-_NAMING: Final = (ops.Unlink, ops.RmDir, ops.Rename, ops.RemoveTree, ops.Sweep, ops.TmpFile, ops.Link)
 
 
 class Orphans:
@@ -63,7 +63,7 @@ class Orphans:
 
     @property
     def handlers(self) -> Handlers:
-        return dict.fromkeys(_NAMING, self._on_named)
+        return dict.fromkeys(types_that(Does.ORPHAN), self._on_named)
 
     def _on_named(self, _: Item, result: Result) -> None:
         """Update the set with the inodes that lost their last name, or got one again."""

@@ -17,14 +17,16 @@ from typing import Final, NamedTuple
 from keelfs.base.bounded import BoundedMap
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
+from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Session
+from keelfs.core.operations import types_that
 from keelfs.protos import changelog_pb2
 
 FACTS_MAX: Final = 200_000
 
-_NOTED: Final = frozenset({ops.RmDir, ops.RemoveTree, ops.Rename, ops.OpenSession, ops.CloseSession, ops.ReceiveVolume})
+_NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS)
 
 
 class Move(NamedTuple):

@@ -18,8 +18,9 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core import keys, machine, numbers, reads
+from keelfs.core import keys, numbers, reads
 from keelfs.core.cluster import moves, succession
+from keelfs.core.declaration import Despite
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Volume
@@ -34,8 +35,6 @@ from keelfs.raft.errors import ReplicationError
 
 INTERVAL_S: Final = 5.0
 _ID_MAX: Final = 64
-#: Allowed besides what a replaced cluster allows: what claims, moves or destroys the volume.
-_ALLOWED: Final = (ops.SetVolume, ops.DestroyVolume, ops.FinishDeletes)
 
 _log = get_logger(__name__)
 
@@ -73,7 +72,7 @@ class StoreWatch:
         """Why the operation must not be logged; empty if it may."""
         if not (self._lost or self._reported) or item.at_ns:
             return ""
-        is_allowed = machine.OPS[type(item.op)].when_replaced or isinstance(item.op, _ALLOWED)
+        is_allowed = item.op.declared.despite & (Despite.FENCE | Despite.LOST_STORE)
         return "" if is_allowed else self.why_barred(volume, item.session)
 
     def unconfirmed_reports(self) -> Iterator[str]:

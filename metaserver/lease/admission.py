@@ -21,12 +21,14 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, machine, reads
+from keelfs.core.declaration import Does
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_WHITEOUT, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import DIRECTORY_TYPE, NAME_MAX, Inode, Volume
+from keelfs.core.operations import changes_that, requests_that
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import BYTES_MAX
 from keelfs.core.tree import directory, inode_creation
@@ -40,7 +42,9 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
-_MOVING: Final = frozenset(("rename", "rmdir"))
+_MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
+_COPYING_TREES: Final = changes_that(Does.COPY_TREE)
+_SUMMING_UP: Final = requests_that(Does.SUM_UP)
 
 _Target = int | tuple[int, bytes]
 
@@ -231,7 +235,7 @@ class Admission:
         # The owners or the size are unknown if an inode is not created yet, or if a chown races with another change.
         is_not_created = not request.after and any(inode_creation.is_leased(txn, stream.session, ino) for ino in named)
         is_racing = message.ino in self._named if is_chown else not self._assigned.keys().isdisjoint(named)
-        if kind == "clone" or is_not_created or (is_racing and kind not in footprint.NEUTRAL):
+        if kind in _COPYING_TREES or is_not_created or (is_racing and kind not in footprint.NEUTRAL):
             scope, cost_bytes = (any_owner(stream.volume),), BYTES_MAX
         assigns = tuple(named if is_chown else footprint.new_inodes(kind, message))
         return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)
@@ -250,7 +254,7 @@ class Admission:
         if not scope:
             return _FREE
         moves_directory = kind == "rename" and any(one.type == DIRECTORY_TYPE for one in footprint.entries(txn, kind, message))
-        cost_bytes = BYTES_MAX if kind == "clone" else footprint.cost_bytes(txn, kind, message)
+        cost_bytes = BYTES_MAX if kind in _COPYING_TREES else footprint.cost_bytes(txn, kind, message)
         return _Charge(scope, cost_bytes, moves_directory and scopes[0] != scopes[-1], footprint.count(kind, message))
 
     # --- changes from a journal ---
@@ -370,4 +374,4 @@ def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
         return bool(message.name.startswith(b"keel."))
     if kind == "list_changed":
         return not (message.until or message.after)
-    return kind in ("clone", "create_snapshot", "list_removed") or (kind == "confirm" and stream.position is not None)
+    return kind in _SUMMING_UP or (kind == "confirm" and stream.position is not None)

@@ -77,7 +77,7 @@ class GrowthLimits:
 
     def begin(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
         """A change is about to be logged. Raises FsError; call `end` if it is logged."""
-        if request.at_ns and not (session.has_leased and footprint.is_journaled(kind)):
+        if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
         size = _STATED_BYTES[kind](message) if kind in _STATED_BYTES else 0

@@ -6,17 +6,19 @@ very deep one or for a file with names in many directories. So it limits the siz
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
 
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
+from keelfs.core.declaration import Does
 from keelfs.core.errors import CorruptState
 from keelfs.core.footprint import find
 from keelfs.core.inode import ancestors
 from keelfs.core.model import NAME_MAX
+from keelfs.core.operations import types_that
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
@@ -29,15 +31,9 @@ _NAME_S: Final = 12e-6
 #: These levels, and one account, are part of what every change costs.
 _LEVELS_FREE: Final = 32
 
-_IN_DIRECTORY: Final = frozenset(
-    (ops.Create, ops.MkDir, ops.MkNod, ops.SymLink, ops.TmpFile, ops.Link, ops.Clone, ops.Unlink, ops.RmDir, ops.RemoveTree)
-)
+_IN_DIRECTORY: Final = types_that(Does.MAKE_INODE | Does.ADD_NAME | Does.REMOVE_NAME)
 #: The changes that may alter an inode's charge, each with that inode.
-_RESIZED: Final[dict[type, Callable[[Any], int]]] = {
-    **dict.fromkeys((ops.CommitSlices, ops.SetAttr, ops.Fallocate, ops.SetXattr, ops.RemoveXattr), attrgetter("ino")),
-    ops.Recharge: attrgetter("ino"),
-    ops.CopyRange: attrgetter("ino2"),
-}
+_RESIZED: Final = {op: attrgetter("ino2" if hasattr(op, "ino2") else "ino") for op in types_that(Does.RESIZE)}
 
 
 class Walks:
@@ -63,14 +59,14 @@ class Walks:
         """Count an operation of any type."""
         known, kind = len(self._depths), type(op)
         try:
-            if kind in _IN_DIRECTORY:
-                self._enter(op, self._depth(op.parent))
-            elif kind in _RESIZED:
-                self._resize(_RESIZED[kind](op))
-            elif kind is ops.Rename:
+            if kind is ops.Rename:
                 self._rename(op)
             elif kind is ops.CreateFiles:
                 self._enter_all({file.parent for file in op.files})
+            elif kind in _IN_DIRECTORY:
+                self._enter(op, self._depth(op.parent))
+            elif kind in _RESIZED:
+                self._resize(_RESIZED[kind](op))
             elif kind is ops.GrowClone:
                 self._grow(op)
             else:

@@ -24,7 +24,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from keelfs.metaserver.data import object_requests
+from keelfs.core.declaration import Depends
+from keelfs.core.operations import requests_with
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.metaserver.session.sessions import LiveSession
@@ -37,12 +38,7 @@ from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
-HERE: Final = frozenset(
-    ("lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "access", "resolve")
-).union(
-    object_requests.ANSWERS.keys() - {"check_copy"},
-    ["join_group", "read_digests", "list_removed", "list_snapshots", "list_changed"],
-)
+HERE: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
 #: Notifications of the source that this node cannot generate itself.
 _PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "room_wanted"))
 

@@ -24,9 +24,11 @@ from keelfs.core import footprint, keys
 from keelfs.core.cluster import catalog, chosen, claims, mirror
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
+from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode
+from keelfs.core.operations import types_that
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import child_process
 from keelfs.metaserver.config import ServerConfig
@@ -36,6 +38,8 @@ from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import changelog_pb2
 from keelfs.raft.api import Replicator
+
+_BRINGING: Final = types_that(Does.BRING_DATA)
 
 _log = get_logger(__name__)
 
@@ -253,7 +257,7 @@ def _brought(wanted: Chosen, op: ops.Op, result: Result) -> list[int]:
     moved: list[tuple[Inode | None, int]] = []
     if isinstance(op, ops.Rename):
         moved = [(result.inode, op.parent), *([(result.other, op.parent2)] if op.flags & ops.RENAME_EXCHANGE else ())]
-    elif isinstance(op, ops.Link | ops.Clone | ops.CopyRange):
+    elif type(op) in _BRINGING:
         moved = [(result.inode, 0)]
     return [inode.ino for inode, origin in moved if inode is not None and not wanted.has_directory(origin)]
 

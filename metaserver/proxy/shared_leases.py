@@ -16,8 +16,10 @@ from functools import partial
 from typing import Any, Final
 
 from keelfs.core import footprint, reads
+from keelfs.core.declaration import Depends
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode
+from keelfs.core.operations import requests_with
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.core.txn import ReadTxn
@@ -28,9 +30,7 @@ from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2
 
 #: The reads that depend only on the inode that they name, and on its entries.
-READS: Final = frozenset(
-    ("lookup", "getattr", "readlink", "readdir", "read_slices", "read_digests", "getxattr", "listxattr", "access")
-)
+READS: Final = requests_with(Depends.INODE)
 #: Beyond this, the proxy forgets its leases, and asks for those that it still needs.
 LEASES_MAX: Final = 1 << 18
 

@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, volumes
+from keelfs.core.declaration import DiskUse
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots import removal
@@ -54,11 +55,6 @@ Done = Callable[[Result | ReplicationError], None]
 DEFER_S: Final = 0.02
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
-#: Accepted when space is short, but they grow the metadata if a snapshot has their inodes.
-_SAVING: Final = frozenset(
-    {ops.Unlink, ops.RmDir, ops.RemoveTree, ops.Rename, ops.Sweep}
-    | {ops.SetAttr, ops.SetFlags, ops.RemoveXattr, ops.NoteReads, ops.CompactChunk, ops.Repack}
-)
 _LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
 
@@ -208,7 +204,7 @@ class Writes:
         return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item.session, item.seq)
 
     def _may_grow_snapshots(self, op: ops.Op, volume: int) -> bool:
-        if type(op) not in _SAVING or self._txn is None:
+        if op.declared.disk is not DiskUse.SAVES or self._txn is None:
             return False
         if type(op) is ops.Sweep and not op.victims and removal.has_work(self._txn, volume):
             return False  # it removes a deleted snapshot, and nothing else

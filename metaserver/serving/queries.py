@@ -22,6 +22,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.permission import READ, WRITE, require
 from keelfs.core.lock.locks import F_UNLCK
 from keelfs.core.model import Inode
+from keelfs.core.operations import READS
 from keelfs.core.ops.lock import requested
 from keelfs.core.snapshots.namespace import WithSnapshots, is_live
 from keelfs.core.space import quotas
@@ -422,31 +423,9 @@ def _object_request(query: Queries, session: LiveSession, stream: Stream, r: met
     query.objects.begin(stream, r, partial(query.damaged, session))
 
 
+#: The function for each read has its name. requests.py answers `await_heard`, which reads no state.
 QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], None]]] = {
-    "lookup": _lookup,
-    "getattr": _getattr,
-    "readlink": _readlink,
-    "readdir": _readdir,
-    "open": _open,
-    "read_slices": _read_slices,
-    "read_digests": _read_digests,
-    "getxattr": _getxattr,
-    "listxattr": _listxattr,
-    "statfs": _statfs,
-    "list_removed": _list_removed,
-    "list_snapshots": _list_snapshots,
-    "list_changed": _list_changed,
-    "claim_deletes": _claim_deletes,
-    "access": _access,
-    "resolve": _resolve,
-    "get_lock": _get_lock,
-    "lock_wait": _lock_wait,
-    "reserve_room": _reserve_room,
-    "return_room": _return_room,
-    "confirm": _confirm,
-    "acquire_lease": _acquire_lease,
-    "clone_progress": _clone_progress,
-    "join_group": _join_group,
-    "report_owner": _report_owner,
-    **dict.fromkeys(object_requests.ANSWERS, _object_request),
+    kind: _object_request if kind in object_requests.ANSWERS else globals()[f"_{kind}"]
+    for kind in READS
+    if kind != "await_heard"
 }

@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 
 from keelfs.core import footprint
-from keelfs.core.entry import Clone, CopyRange, Create, CreateFiles, Link, Op, Rename, Result, RmDir, SetLock, Unlink
+from keelfs.core.declaration import Does
+from keelfs.core.entry import Clone, CopyRange, Create, CreateFiles, Link, Op, Result, SetLock
 from keelfs.core.errors import FsError
 from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
 from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
@@ -39,7 +40,7 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
     for parent, name in ((getattr(op, "parent" + side, 0), getattr(op, "name" + side, b"")) for side in ("", "2")):
         entry = directory.find(txn, parent, name) if name == NAME else None
         if entry is not None and entry.ino == list_of(parent) and is_read_only(entry.ino):
-            raise refusal() if isinstance(op, Unlink | RmDir | Rename) else FsError(errno.EEXIST, "the directory has snapshots")
+            raise refusal() if Does.REMOVE_NAME in op.declared.does else FsError(errno.EEXIST, "the directory has snapshots")
     if isinstance(op, SetLock) and op.type == F_UNLCK and not txn.may_be_live(op.ino):
         return Result()  # close(2) must not fail after the snapshot was deleted
     if not is_read_only(ino := getattr(op, "ino", 0)):

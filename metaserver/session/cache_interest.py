@@ -29,13 +29,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Any, Final, Protocol
 
 from keelfs.core import entry as ops
+from keelfs.core.declaration import Does
 from keelfs.core.entry import Arrivals, Item, Op, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode.permission import READ
 from keelfs.core.model import Inode
+from keelfs.core.operations import OPERATIONS, types_that
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS, number_in, split
 from keelfs.metaserver.replica.observers import Handlers
@@ -45,12 +47,13 @@ from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.streams import Stream
 
 #: Sends the invalidations of an operation to the streams with these bits.
-_Touch = Callable[["CacheInterest", int, Op, Result], None]
+_Touch = Callable[["CacheInterest", int, Any, Result], None]
 
 #: The watches of ended streams are removed together, when there is one such stream for this many live ones.
 _LEFT_SHARE: Final = 16
 #: If they change a directory, a grant may show other inodes below it.
-_REGRANTING: Final = frozenset((ops.Rename, ops.RemoveTree, ops.SetAttr, ops.SetXattr, ops.RemoveXattr))
+_REGRANTING: Final = types_that(Does.REGRANT)
+_WRITING: Final = types_that(Does.WRITE)
 
 
 class CacheInterest:
@@ -398,26 +401,28 @@ def _slots(mask: int) -> Iterator[int]:
 # --- invalidations for each operation --------------------------------------------------------------------------------
 
 
+class _Named(Protocol):
+    parent: int
+    name: bytes
+
+
 def _nothing(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
     """Send nothing: no other stream can have cached the inode, or it has not changed. Only the author gets its attributes."""
 
 
-def _made(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
+def _made(interest: CacheInterest, others: int, op: _Named, result: Result) -> None:
     """Invalidate a new name. Its inode is new as well, so no stream can have cached it."""
-    assert isinstance(op, ops.Create | ops.MkDir | ops.MkNod | ops.SymLink | ops.Clone)
     if not result.existed and result.parent is not None:
         interest.tell_entry(others, result.parent, op.name)
 
 
-def _made_files(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
-    assert isinstance(op, ops.CreateFiles)
+def _made_files(interest: CacheInterest, others: int, op: ops.CreateFiles, result: Result) -> None:
     parents = {one.ino: one for one in result.parents}
     for file in op.files:
         interest.tell_entry(others, parents[file.parent], file.name)
 
 
-def _linked(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
-    assert isinstance(op, ops.Link)
+def _linked(interest: CacheInterest, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if result.parent is not None:
         interest.tell_entry(others, result.parent, op.name)
@@ -427,16 +432,14 @@ def _linked(interest: CacheInterest, others: int, op: Op, result: Result) -> Non
         interest.tell_inode(others, result.inode, data=False)
 
 
-def _removed(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
-    assert isinstance(op, ops.Unlink | ops.RmDir | ops.RemoveTree)
+def _removed(interest: CacheInterest, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if result.parent is not None:
         interest.tell_entry(others, result.parent, op.name)
     interest.moved(others, result.inode, via=op.parent)
 
 
-def _renamed(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
-    assert isinstance(op, ops.Rename)
+def _renamed(interest: CacheInterest, others: int, op: ops.Rename, result: Result) -> None:
     assert result.inode is not None
     if result.parent is not None:
         # The new name first: the kernel invalidates names in order, and a program that misses the old one looks for the new
@@ -453,8 +456,7 @@ def _changed(interest: CacheInterest, others: int, op: Op, result: Result) -> No
     interest.tell_inode(others, result.inode, changes_data(op))
 
 
-def _attached(interest: CacheInterest, others: int, op: Op, result: Result) -> None:
-    assert isinstance(op, ops.SetJunction)
+def _attached(interest: CacheInterest, others: int, op: ops.SetJunction, result: Result) -> None:
     assert result.parent is not None
     interest.tell_entry(others, result.parent, op.name)
     _changed(interest, others, op, result)
@@ -462,35 +464,24 @@ def _attached(interest: CacheInterest, others: int, op: Op, result: Result) -> N
 
 def changes_data(op: Op) -> bool:
     """Whether the operation changes what a file contains, or its size."""
-    return isinstance(op, ops.CommitSlices | ops.Fallocate | ops.CopyRange) or (
-        isinstance(op, ops.SetAttr) and bool(op.valid & ops.SetAttrValid.SIZE)
-    )
+    return type(op) in _WRITING or (isinstance(op, ops.SetAttr) and bool(op.valid & ops.SetAttrValid.SIZE))
 
 
-#: Every operation whose result has an inode that the author of the operation may cache.
-INVALIDATIONS: Final[dict[type[Op], _Touch]] = {
-    ops.Create: _made,
-    ops.MkDir: _made,
-    ops.MkNod: _made,
-    ops.SymLink: _made,
-    ops.Clone: _made,
-    ops.CreateFiles: _made_files,
-    ops.Link: _linked,
-    ops.Unlink: _removed,
-    ops.RmDir: _removed,
-    ops.RemoveTree: _removed,
-    ops.Rename: _renamed,
-    ops.SetAttr: _changed,
-    ops.CommitSlices: _changed,
-    ops.Fallocate: _changed,
-    ops.CopyRange: _changed,
-    ops.CompactChunk: _changed,
-    ops.TmpFile: _nothing,
-    ops.SetXattr: _changed,
-    ops.RemoveXattr: _changed,
-    ops.SetFlags: _changed,
-    ops.SetJunction: _attached,
-    ops.SetLock: _nothing,
-    **dict.fromkeys((ops.CreateSnapshot, ops.DeleteSnapshot, ops.HoldSnapshot), _nothing),  # but see Result.arrivals
-    ops.ScheduleSnapshots: _nothing,
-}
+def _invalidation(op: type[Op]) -> _Touch | None:
+    """What other mounts must forget after an operation. None: neither they nor its author can cache its result."""
+    does = op.declared.does
+    if Does.REMOVE_NAME in does:
+        return _renamed if Does.ADD_NAME in does else _removed
+    if Does.ADD_NAME in does:
+        if hasattr(op, "files"):
+            return _made_files
+        if Does.SET_ATTRIBUTES in does:
+            return _attached
+        return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
+    if op.declared.sent is None:
+        return None
+    return _changed if does & (Does.WRITE | Does.SET_ATTRIBUTES | Does.RESIZE | Does.ADD_SLICES) else _nothing
+
+
+#: Every operation whose result may have an inode that the author of the operation may cache.
+INVALIDATIONS: Final = {op: touch for op in OPERATIONS.values() if (touch := _invalidation(op))}

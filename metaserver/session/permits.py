@@ -23,8 +23,10 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant
+from keelfs.core.declaration import Does
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Inode
+from keelfs.core.operations import types_that
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, split
 from keelfs.metaserver.access.caller import Caller
@@ -118,7 +120,7 @@ class Permits:
 
     @property
     def handlers(self) -> Handlers:
-        changing = (ops.Rename, ops.RmDir, ops.RemoveTree, ops.Clone, ops.SetAttr, ops.SetXattr, ops.RemoveXattr)
+        changing = types_that(Does.REGRANT | Does.MOVE_DIRECTORY | Does.COPY_TREE)
         others: Handlers = {ops.SetVolume: self._on_volume_set, ops.DeleteSnapshot: self._on_snapshot_deleted}
         return {**dict.fromkeys(changing, self._on_changed), **others}
 

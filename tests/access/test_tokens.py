@@ -20,12 +20,10 @@ import jwt
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.client.session import terms
 from keelfs.client.session.tls import Access, ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import tokens
-from keelfs.metaserver.access.guard import RULES
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.limits.owners import owner_of
 from keelfs.metaserver.session import permits
@@ -250,11 +248,6 @@ def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path
         assert source.current() == wanted
     with pytest.raises(ClientError, match="only over TLS"):
         Access(None, True, source)
-
-
-def test_mounts_and_the_guard_agree_on_modes() -> None:
-    for mode, kinds in ((Mode.READ_WRITE, terms.REWRITING), (Mode.APPEND_ONLY, terms.ADDING)):
-        assert {kind for kind, rule in RULES.items() if rule.mode is mode} == kinds
 
 
 def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:

@@ -196,8 +196,7 @@ def test_every_operation_has_all_its_rows():
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
     of_service = {OPERATIONS[kind] for kind in log_format.READERS}
     assert set(machine.OPS) == of_clients | of_service
-    without_inode = {ops.LeaseIds, ops.FinishDeletes, ops.CancelLock, ops.NoteReads, ops.Repack}
-    assert of_clients - set(cache_interest.INVALIDATIONS) == without_inode  # nothing that a mount could have cached
+    assert of_clients <= set(cache_interest.INVALIDATIONS)
 
 
 @given(client_ops())

@@ -23,11 +23,15 @@ from keelfs.client.lease.local_state import LocalState
 from keelfs.client.lease.partial_directories import RESOLVED_MAX
 from keelfs.core import footprint
 from keelfs.core.cluster import formats
+from keelfs.core.declaration import Does
+from keelfs.core.operations import changes_that
 from keelfs.protocol.wire import RELEASED_MAX
 from keelfs.protos import meta_pb2 as pb
 
 _Answer = asyncio.Future[pb.Response]
 _LISTED_TRASH_MAX: Final = 1024
+
+_MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 
 _log = get_logger(__name__)
 
@@ -123,7 +127,7 @@ class HeldDirectories:
             response = answer.result()
             if kind == "mkdir" and response.HasField("lease"):
                 self._take(response.lease, set())
-            elif kind in ("rename", "rmdir"):  # without the parent's lease, only the answer tells which inodes these were
+            elif kind in _MOVING:  # without the parent's lease, only the answer tells which inodes these were
                 moved = [Attr(raw).ino for raw in (response.attr, response.other_attr) if raw]
                 self.hand_over(moved)
                 named = named + moved

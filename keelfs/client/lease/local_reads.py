@@ -11,7 +11,9 @@ from functools import partial
 from typing import Any, Final
 
 from keelfs.core import footprint, reads
+from keelfs.core.declaration import Leased
 from keelfs.core.errors import CorruptState
+from keelfs.core.operations import READS
 from keelfs.core.snapshots import namespace
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -83,14 +85,5 @@ def _listxattr(txn: ReadTxn, m: pb.ListXattr) -> pb.Response:
     return pb.Response(data=b"".join([name + b"\0" for name in reads.listxattr(txn, m.ino)]))
 
 
-ANSWERS: Final[dict[str, Answer]] = {
-    "lookup": _lookup,
-    "getattr": _getattr,
-    "access": _access,
-    "readlink": _readlink,
-    "readdir": _readdir,
-    "open": _open,
-    "read_slices": _read_slices,
-    "getxattr": _getxattr,
-    "listxattr": _listxattr,
-}
+#: The function for each read has its name.
+ANSWERS: Final[dict[str, Answer]] = {kind: globals()[f"_{kind}"] for kind, read in READS.items() if read.lease is Leased.HOLDER}

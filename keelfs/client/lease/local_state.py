@@ -26,17 +26,9 @@ from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Inode, Settings
+from keelfs.core.operations import OPERATIONS, function
 from keelfs.core.ops import (
-    commit_slices,
-    create,
-    fallocate,
-    link,
-    note_reads,
-    remove,
     rename,
-    set_flags,
-    setattr,
-    xattr,
 )
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
@@ -60,21 +52,7 @@ _ANY_SESSION: Final = 1  # not 0, which is the service
 
 #: The operations of a mount. Not machine.OPS, because a mount should not load what repairs and loads volumes.
 _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
-    entry.Create: create.create,
-    entry.MkDir: create.mkdir,
-    entry.MkNod: create.mknod,
-    entry.SymLink: create.symlink,
-    entry.Link: link.apply,
-    entry.Unlink: remove.unlink,
-    entry.RmDir: remove.rmdir,
-    entry.Rename: rename.apply,
-    entry.SetAttr: setattr.apply,
-    entry.CommitSlices: commit_slices.apply,
-    entry.SetXattr: xattr.set_xattr,
-    entry.RemoveXattr: xattr.remove_xattr,
-    entry.SetFlags: set_flags.apply,
-    entry.Fallocate: fallocate.apply,
-    entry.NoteReads: note_reads.apply,
+    op: function(op.declared.rules) for kind, op in OPERATIONS.items() if kind in footprint.JOURNALED or op is entry.NoteReads
 }
 
 

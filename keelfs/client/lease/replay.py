@@ -30,7 +30,9 @@ from keelfs.client.data.draft import Draft, Piece
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.set_aside import Name, SetAsideFiles, name_aside, unknown_name
 from keelfs.core import footprint
+from keelfs.core.declaration import Does
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, SetAttrValid
+from keelfs.core.operations import changes_that
 from keelfs.core.ops.fallocate import COLLAPSE_RANGE, INSERT_RANGE, PUNCH_HOLE, ZERO_RANGE
 from keelfs.protos import meta_pb2 as pb
 
@@ -38,10 +40,8 @@ from keelfs.protos import meta_pb2 as pb
 AGAIN_S: Final = 0.05
 TRIES: Final = 1200
 
-_MAKING: Final = frozenset(("create", "mkdir", "mknod", "symlink"))
-_NAMING: Final = _MAKING | {"link", "rename"}
-_REMOVING: Final = frozenset(("unlink", "rmdir"))
-_WRITING: Final = frozenset(("commit_slices", "fallocate"))
+_NAMING: Final = changes_that(Does.ADD_NAME)
+_REGRANTING: Final = changes_that(Does.REGRANT)
 _EXPOSED: Final = FsError(errno.EIO, "an earlier change that may have been meant to keep others out was refused")
 
 _log = get_logger(__name__)
@@ -86,12 +86,12 @@ class Replay:
         message, ino = getattr(request, kind), attr.ino
         if stat.S_ISDIR(attr.fields.mode):
             self._directories.add(ino)
-        if kind in ("rename", *_REMOVING) and ino in self._real and self._wanted.get(ino) == (message.parent, message.name):
+        if kind in footprint.REMOVING and ino in self._real and self._wanted.get(ino) == (message.parent, message.name):
             message.parent, message.name = self._real[ino]
         await self._learn(ino, attr.fields.parent)
         if kind in _NAMING:
             await self._name(request, kind, attr)
-        elif kind in _REMOVING:
+        elif kind in footprint.REMOVING:
             await self._remove(request, kind, attr)
         else:
             if made.name:
@@ -109,7 +109,7 @@ class Replay:
         if any(map(self._is_exposed, (*inodes, *footprint.parents(kind, message)))):
             return True
         is_copied = not self._copies.keys().isdisjoint(inodes)
-        return is_copied or (kind in ("rename", *_REMOVING) and not astray.isdisjoint(footprint.names(kind, message)))
+        return is_copied or (kind in footprint.REMOVING and not astray.isdisjoint(footprint.names(kind, message)))
 
     async def _try(self, request: pb.Request) -> FsError | None:
         if await self._hits_unmoved(request) or await self._hits_unlinked(request):
@@ -128,7 +128,7 @@ class Replay:
     async def _hits_unmoved(self, request: pb.Request) -> bool:
         """The service cannot tell: it compares `Request.found` only with what other mounts have changed."""
         kind = request.WhichOneof("op") or ""
-        names = footprint.names(kind, getattr(request, kind)) if kind in ("rename", *_REMOVING) else ()
+        names = footprint.names(kind, getattr(request, kind)) if kind in footprint.REMOVING else ()
         for name, meant in zip_longest(names, request.found[: len(names)]):
             ino = self._occupied.get(name, meant)
             if ino is not None and ino != meant and await self._leads_to(name, ino):
@@ -244,7 +244,7 @@ class Replay:
         real = None if exposes else await self._name_aside(request, kind, attr, fields)
         if real is not None:
             self._real[ino] = real
-        elif kind in _MAKING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
+        elif kind in footprint.CREATING and (kind == "symlink" or stat.S_ISREG(attr.fields.mode)):
             draft = await self._copy(attr, error, 0)
             if kind == "symlink":  # the copy is a file with its target
                 draft.size = len(target := message.target)
@@ -280,7 +280,7 @@ class Replay:
             del request.found[1:]
         setattr(message, fields[1], name)
         error = await self._try(request)
-        if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in _MAKING:
+        if error is not None and error.errno in (errno.ENOENT, errno.EDQUOT) and kind in footprint.CREATING:
             try:
                 creator = pb.Cred(uid=attr.fields.uid, gid=attr.fields.gid)  # who could enter the directory that is meant
                 parent = message.parent = await self._aside_files.private_directory(creator)
@@ -314,7 +314,7 @@ class Replay:
         if copy is not None:
             draft = copy.draft
         else:
-            has_data = kind in _WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
+            has_data = kind in footprint.WRITING or (kind == "setattr" and request.setattr.valid & SetAttrValid.SIZE)
             is_exposed = self._is_file_exposed(attr)
             is_forbidden = is_exposed and has_data
             if not is_forbidden and (is_exposed or attr.ino in self._shielding):
@@ -337,7 +337,7 @@ class Replay:
     async def _may_reveal(self, request: pb.Request, kind: str) -> bool:
         """Whether a change may let others read something: more permissions, another owner, the value of an attribute."""
         if kind != "setattr":
-            return kind in ("setxattr", "removexattr")
+            return kind in _REGRANTING
         change = request.setattr
         if change.valid & (SetAttrValid.UID | SetAttrValid.GID):
             return True

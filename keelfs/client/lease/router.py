@@ -26,10 +26,12 @@ from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.replay import Made
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
+from keelfs.core.declaration import Does, Leased
 from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
+from keelfs.core.operations import changes_that, changes_with
 from keelfs.core.snapshots import namespace
 from keelfs.protocol.wire import encode_success
 from keelfs.protos import meta_pb2 as pb
@@ -37,10 +39,10 @@ from keelfs.protos.attr_layout import VERSION_SHIFT
 
 _Answer = asyncio.Future[pb.Response]
 
-_FINDING: Final = frozenset(("unlink", "rmdir", "rename"))  # they name existing entries
 _NAME_FIELDS: Final = {kind: ("name", "name2")[: len(fields.parents)] for kind, fields in footprint.FIELDS.items()}
 #: Changes that do not depend on the journal.
-_INDEPENDENT: Final = frozenset(("cancel_lock", "finish_deletes"))
+_INDEPENDENT: Final = changes_with(Leased.OVERTAKES)
+_SUMMING_UP: Final = changes_that(Does.SUM_UP)
 
 _log = get_logger(__name__)
 
@@ -337,8 +339,9 @@ class Router:
             request.before = before
         elif kind == "create":
             request.create.exclusive = True  # a late one must not open another mount's file
-        elif kind in _FINDING:
-            request.found.extend(named[2 if kind == "rename" else 1 :])
+        elif kind in footprint.REMOVING:
+            fields = footprint.FIELDS[kind]
+            request.found.extend(named[len(fields.parents) + len(fields.inodes) :])
         for inode in (result.inode, result.other):
             if inode is not None and not inode.nlink:
                 self.held.removed(inode.ino)
@@ -360,10 +363,7 @@ class Router:
         if kind == "commit_slices" and request.commit_slices.spills:
             return self._refused(errno.EOPNOTSUPP, "no lease covers the file any more")  # the writer uploads the data itself
         self.held.hand_over(named)
-        if kind == "clone":  # it copies what the service has applied when the request arrives
-            answer = self.journal.after(self.journal.last, partial(self.journal.send, request))
-        else:
-            answer = self.journal.send(request)
+        answer = self._send(request, kind)
         self.held.follow(answer, kind, named)
         return asyncio.shield(answer) if kind == "mkdir" else answer  # its lease must be taken even if the caller is gone
 
@@ -376,12 +376,16 @@ class Router:
         only_takes_numbers = kind == "lease_ids" and not request.lease_ids.returned
         if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
-        elif kind == "create_snapshot":  # as for a clone
-            answer = self.journal.after(self.journal.last, partial(self.journal.send, request))
         else:
-            answer = self.journal.send(request, urgent=kind != "note_reads")
+            answer = self._send(request, kind)
         answer.add_done_callback(partial(self._correct, self.held.departures.tick))
         return answer
+
+    def _send(self, request: pb.Request, kind: str) -> _Answer:
+        """Send a change after the journal."""
+        if kind in _SUMMING_UP:  # it copies what the service has applied when the request arrives
+            return self.journal.after(self.journal.last, partial(self.journal.send, request))
+        return self.journal.send(request, urgent=kind != "note_reads")
 
     def _done(self, response: pb.Response) -> _Answer:
         future: _Answer = self._loop.create_future()

@@ -21,6 +21,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.base.errors import FsError, Refusal
+from keelfs.core.declaration import Does, Retry
+from keelfs.core.operations import REQUESTS, requests_that
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos import packed_entries
 from keelfs.protos.latency import Durations
@@ -29,20 +31,12 @@ SECRET_BYTES: Final = 32
 _REQUESTS: Final = 0x12  # field 2, length-delimited
 _ACKED_SEQ: Final = b"\x18"  # field 3, varint
 _RELEASED: Final = b"\x22"  # field 4, packed fixed64
-#: Changes that do not depend on their session: they concern neither locks nor the contents of open files.
-_OF_NAMES: Final = frozenset(("create", "tmpfile", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename"))
-_FREE: Final = _OF_NAMES | {"setattr", "setxattr", "removexattr", "set_flags"}
-#: Changes that are safe to repeat, whether or not the first one took effect.
-_REPEATABLE: Final = frozenset(("lease_ids", "note_reads"))
-_BOUND: Final = frozenset(("lock_wait", "await_heard"))  # reads that depend on the session, because they name a seq
 #: Requests that end when the session expires, even if it is woken later: their results would name locks that are lost.
-OF_LOCKS: Final = frozenset(("set_lock", "cancel_lock", "lock_wait"))
+OF_LOCKS: Final = requests_that(Does.LOCK)
 #: Requests that open a file in the session.
-_OPENING: Final = frozenset(("open", "create", "tmpfile"))
+_OPENING: Final = requests_that(Does.OPEN)
 #: Requests whose duration says nothing about the service's speed, or for which no program waits.
-_UNTIMED: Final = frozenset(
-    ("lock_wait", "clone", "note_reads", "check_copy", "compact_chunk", "repack", "claim_deletes", "finish_deletes")
-)
+_UNTIMED: Final = frozenset(kind for kind, facts in REQUESTS.items() if not facts.timed)
 _DETACH: Final = b"\x28\x01"  # field 5 = true
 
 NEVER: Final = float("inf")
@@ -375,15 +369,14 @@ class Session:
 
     def _ask_again(self, pending: _Pending, request: pb.Request, has_gap: bool) -> bool:
         """Queue a request of the old session for the next one, if allowed. Returns whether it was."""
-        op = request.WhichOneof("op")
+        kind = request.WhichOneof("op")
+        retry = REQUESTS[kind].retry if kind else Retry.ALWAYS
+        if retry is Retry.NEVER or (retry is Retry.IF_UNSENT and (has_gap or pending.sent)):
+            return False
         if pending.seq:
-            if op not in _REPEATABLE and (has_gap or pending.sent or op not in _FREE):
-                return False
             request.after = 0
             self._last_seq = pending.seq = request.seq = self._last_seq + 1
             pending.raw = _delimited(request.SerializeToString())
-        elif op in _BOUND:
-            return False
         self._pending[pending.id] = pending
         self._waiting.append(pending)
         return True

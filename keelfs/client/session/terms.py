@@ -22,24 +22,14 @@ from keelfs.client.operations import (
     FATTR_MTIME_NOW,
     FATTR_SIZE,
 )
+from keelfs.core.model import Mode
+from keelfs.core.operations import requests_with
 from keelfs.protos import meta_pb2 as pb
 
 #: Requests that need a read-write grant.
-REWRITING: Final = frozenset(
-    (
-        *("unlink", "rmdir", "rename", "setxattr", "removexattr", "set_flags"),
-        *("repack", "claim_deletes", "finish_deletes", "create_snapshot", "delete_snapshot", "hold_snapshot"),
-        *("schedule_snapshots", "create_files"),
-    )
-)
+REWRITING: Final = requests_with(Mode.READ_WRITE)
 #: Requests that need at least an append-only grant.
-ADDING: Final = frozenset(
-    (
-        *("create", "mkdir", "mknod", "symlink", "tmpfile", "link", "clone", "setattr"),
-        *("commit_slices", "reserve_room", "fallocate", "copy_range", "lease_ids", "note_reads", "slice_urls"),
-        *("report_owner", "check_copy", "compact_chunk"),
-    )
-)
+ADDING: Final = requests_with(Mode.APPEND_ONLY)
 _NOW: Final = FATTR_ATIME_NOW | FATTR_MTIME_NOW
 _TOUCHES: Final = (_NOW, _NOW | FATTR_ATIME | FATTR_MTIME)
 _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
