@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
 from itertools import islice, takewhile
 from typing import Any, Final, NamedTuple
 
@@ -39,7 +38,7 @@ from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
 
-_ApplyOne = Callable[[WriteTxn, Entry, succession.Handover | None], list[Result]]
+_Fence = succession.Handover | None  # the cluster that has replaced this one
 _Times = tuple[int, int]  # of an entry: the steady time, and the time of day
 
 
@@ -69,74 +68,56 @@ FORGET_MAX: Final = 4096
 
 def apply(txn: WriteTxn, entry: Entry) -> list[Result]:
     """Apply every item of `entry` to `txn`. Returns the results in the order of the items."""
-    return _apply(txn, entry, succession.fence(txn))
+    return _results(_dispatch(txn, entry, succession.fence(txn)))
 
 
 def steps(txn: WriteTxn, entry: Entry) -> Iterable[Result | None]:
     """Like `apply`, but an ordinary entry, or a mirror's, is applied item by item as its results are taken. Take them all. None
     is no result, but a further place to pause: saving for snapshots may take much longer than the operation."""
-    return _steps(txn, entry, succession.fence(txn))
+    return _dispatch(txn, entry, succession.fence(txn))
 
 
 def contain(txn: WriteTxn, entry: Entry, *, unowned: bool = False) -> list[Result]:
     """Apply an entry on which `apply` has raised one of DETERMINISTIC, after its writes were rolled back. Operations that fail
     are refused with EIO, and their volume goes into quarantine. If the damage belongs to no volume, this raises the same
     exception as `apply`, unless `unowned` allows refusing such operations too."""
-    return _apply(txn, entry, succession.fence(txn), partial(_apply_guarded, unowned=unowned))
 
+    def together_or_singly(txn: WriteTxn, entry: Entry, fence: _Fence) -> list[Result]:
+        buffer = RecordingBuffer(txn)
+        try:
+            results = _results(_dispatch(buffer, entry, fence))
+        except DETERMINISTIC:
+            if entry.volume == volumes.CLUSTER and not unowned:
+                raise
+            return _singly(txn, entry, fence, None)
+        buffer.replay()
+        return results
 
-def _apply(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None) -> list[Result]:
-    """Like `apply`, for callers that already know whether another cluster has replaced this one. `apply_one` applies an
-    ordinary entry, or each record of a mirror's entry; None means without containment."""
-    return _results(_steps(txn, entry, fence, apply_one))
-
-
-def _results(steps: Iterable[Result | None]) -> list[Result]:
-    return [result for result in steps if result is not None]
-
-
-def _steps(
-    txn: WriteTxn, entry: Entry, fence: succession.Handover | None, apply_one: _ApplyOne | None = None
-) -> Iterable[Result | None]:
-    if entry.items and type(entry.items[0].op) is MirrorRecord:
-        records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
-        if len(records) == len(entry.items):
-            _tick(txn, entry)
-            return mirror.follow(txn, records, apply_one or _steps)
+    fence = succession.fence(txn)
+    if records := _records(entry):  # only some of the source's entries may have failed
+        _tick(txn, entry)
+        return _results(mirror.follow(txn, records, together_or_singly))
     if entry.volume and moves.is_frozen(txn, entry.volume):
-        return _apply_frozen(txn, entry)
-    if apply_one is not None:
-        return apply_one(txn, entry, fence)
+        return _while_frozen(txn, entry)
+    return together_or_singly(txn, entry, fence)
+
+
+def _dispatch(txn: WriteTxn, entry: Entry, fence: _Fence) -> Iterable[Result | None]:
+    """Apply an entry in one of four ways: as a mirror's records, to a frozen volume, to one in quarantine, or as usual."""
+    if records := _records(entry):
+        _tick(txn, entry)
+        return mirror.follow(txn, records, _dispatch)
+    if entry.volume and moves.is_frozen(txn, entry.volume):
+        return _while_frozen(txn, entry)
     if entry.volume and txn.get(keys.quarantine(entry.volume)) is not None:
-        return _apply_apart(txn, entry, fence, quarantine.find(txn, entry.volume))
-    return _apply_items(txn, entry, fence)
+        return _singly(txn, entry, fence, quarantine.find(txn, entry.volume))
+    return _together(txn, entry.index + succession.versions_ahead(txn), _tick(txn, entry), entry, fence, None)
 
 
-def turn_mirror(txn: WriteTxn, _: Context, op: entry.TurnMirror) -> Result:
-    return mirror.turn(txn, op, apply)
-
-
-def follow_record(txn: WriteTxn, _: Context, record: MirrorRecord) -> Result:
-    (result,) = _results(mirror.follow(txn, (record,), _apply))
-    return result
-
-
-def _apply_items(txn: WriteTxn, entry: Entry, fence: succession.Handover | None) -> Iterator[Result | None]:
-    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
-    return _in_order(txn, version, times, entry, None if fence is None else partial(_refusal, fence=fence))
-
-
-def _apply_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
-    """The volume's keys may be incomplete, so neither snapshots nor accounts follow the writes."""
-    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
-    ctx = Context(version, times[1], 0, volumes.CLUSTER, 0, UsageAccounting(txn, times[0]), *times)
-    return [_run(txn, ctx, item.op) if OPS[type(item.op)].when_frozen else FROZEN for item in entry.items]
-
-
-def _in_order(
-    txn: WriteTxn, version: int, times: _Times, entry: Entry, refusal: Callable[[Item], Result | None] | None
+def _together(
+    txn: WriteTxn, version: int, times: _Times, entry: Entry, fence: _Fence, held: quarantine.Quarantine | None
 ) -> Iterator[Result | None]:
-    """Apply the items, and save after each what snapshots need: queries may run between two."""
+    """Apply the items with one accounting. Save after each what snapshots need, because queries may run between two."""
     preserver = preserving.Preserver(txn, entry.volume, version) if preserving.is_needed(txn, entry.volume) else None
     txn = preserver or txn
     accounting = UsageAccounting(txn, times[0])
@@ -145,7 +126,8 @@ def _in_order(
             accounting.settle()
             yield from preserver.save()
         accounting.is_journaled = bool(item.at_ns)
-        result = _apply_item(txn, version, times, accounting, item, refusal(item) if refusal else None)
+        refusal = None if fence is None and held is None else _refusal(item, fence, entry.volume, held)
+        result = _apply_item(txn, version, times, accounting, item, refusal)
         if preserver is not None and type(item.op) is Repair:
             preserver.discard()  # a repair mends the snapshots that share the damaged keys, too
         elif preserver is not None:
@@ -156,37 +138,15 @@ def _in_order(
         yield from preserver.save()
 
 
-def _tick(txn: WriteTxn, entry: Entry) -> _Times:
-    """Advance the state's time to that of the entry."""
-    now_ns = max(entry.now_ns, last_time(txn))
-    txn.put(keys.TIME, codec.encode_counter(now_ns))
-    return now_ns, entry.wall_ns or now_ns
-
-
-def _apply_guarded(txn: WriteTxn, entry: Entry, fence: succession.Handover | None, *, unowned: bool) -> list[Result]:
-    """Apply an entry that may fail: as a whole if possible, otherwise item by item. A failed CreateVolume creates nothing."""
-    buffer = RecordingBuffer(txn)
-    try:
-        results = _apply(buffer, entry, fence)
-    except DETERMINISTIC:
-        if entry.volume == volumes.CLUSTER and not unowned:
-            raise
-        return _apply_apart(txn, entry, fence, None)
-    buffer.replay()
-    return results
-
-
-def _apply_apart(
-    txn: WriteTxn, entry: Entry, fence: succession.Handover | None, held: quarantine.Quarantine | None
-) -> list[Result]:
-    """Apply each item separately, so that a failed one changes nothing. The first failure puts the volume into quarantine.
-    `held` is the quarantine that the volume is already in, if any."""
+def _singly(txn: WriteTxn, entry: Entry, fence: _Fence, held: quarantine.Quarantine | None) -> list[Result]:
+    """Apply each item to a buffer of its own, so that a failed one changes nothing. The first failure puts the volume into
+    quarantine. `held` is the quarantine that the volume is already in, if any."""
     version, times, volume = entry.index + succession.versions_ahead(txn), _tick(txn, entry), entry.volume
     results = []
     for item in entry.items:
         try:
-            buffer, refusal = RecordingBuffer(txn), partial(_refusal, fence=fence, volume=volume, held=held)
-            (result,) = _results(_in_order(buffer, version, times, entry._replace(items=(item,)), refusal))
+            buffer = RecordingBuffer(txn)
+            (result,) = _results(_together(buffer, version, times, entry._replace(items=(item,)), fence, held))
             buffer.replay()
             results.append(result)
         except DETERMINISTIC as error:
@@ -198,9 +158,33 @@ def _apply_apart(
     return results
 
 
-def _refusal(
-    item: Item, fence: succession.Handover | None, volume: int = 0, held: quarantine.Quarantine | None = None
-) -> Result | None:
+def _while_frozen(txn: WriteTxn, entry: Entry) -> list[Result]:
+    """Apply only the operations of a move. The volume's keys may be incomplete, so snapshots and accounts do not follow."""
+    version, times = entry.index + succession.versions_ahead(txn), _tick(txn, entry)
+    ctx = Context(version, times[1], 0, volumes.CLUSTER, 0, UsageAccounting(txn, times[0]), *times)
+    return [_run(txn, ctx, item.op) if OPS[type(item.op)].when_frozen else FROZEN for item in entry.items]
+
+
+def _records(entry: Entry) -> list[MirrorRecord] | None:
+    """The entry's operations, if all of them are records of a mirror's source."""
+    if not entry.items or type(entry.items[0].op) is not MirrorRecord:
+        return None
+    records = [item.op for item in entry.items if type(item.op) is MirrorRecord]
+    return records if len(records) == len(entry.items) else None
+
+
+def _results(steps: Iterable[Result | None]) -> list[Result]:
+    return [result for result in steps if result is not None]
+
+
+def _tick(txn: WriteTxn, entry: Entry) -> _Times:
+    """Advance the state's time to that of the entry."""
+    now_ns = max(entry.now_ns, last_time(txn))
+    txn.put(keys.TIME, codec.encode_counter(now_ns))
+    return now_ns, entry.wall_ns or now_ns
+
+
+def _refusal(item: Item, fence: _Fence, volume: int, held: quarantine.Quarantine | None) -> Result | None:
     """The refusal of an operation behind a fence, or on a volume in quarantine; None if it is allowed."""
     operation = OPS[type(item.op)]
     if fence is not None and not operation.when_replaced:
@@ -306,6 +290,17 @@ def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:
     for key, _ in found:
         txn.delete(key)
     return keys.number_at(found[-1][0], 9) if len(found) == FORGET_MAX else now_acked
+
+
+def turn_mirror(txn: WriteTxn, _: Context, op: entry.TurnMirror) -> Result:
+    """The rules of TurnMirror, which applies an entry of the new source."""
+    return mirror.turn(txn, op, apply)
+
+
+def follow_record(txn: WriteTxn, _: Context, record: MirrorRecord) -> Result:
+    """The rules of a MirrorRecord that shares its entry with other operations."""
+    (result,) = _results(mirror.follow(txn, (record,), _dispatch))
+    return result
 
 
 def _load(declared: Declaration) -> Operation:
