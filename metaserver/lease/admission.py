@@ -213,32 +213,52 @@ class Admission:
             return _FREE  # the change will fail
 
     def _with_owners(self, charge: _Charge, stream: Stream, request: meta_pb2.Request, kind: str) -> _Charge:
-        """Add the accounts of users and groups. The state lacks the changes in progress, which may make an inode, let it grow,
-        or give it away."""
-        txn, message = self._txn, getattr(request, kind)
-        owners, named = footprint.owners(txn, kind, message), footprint.inodes(kind, message)
-        cost_bytes = charge.cost_bytes or footprint.cost_bytes(txn, kind, message)
-        if kind == "rename":
-            moved = footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)])
-            restored = [one for one in moved if one.flags & TRASHED]
-            owners += footprint.owners_of(restored)
-            cost_bytes += sum(map(bytes_of, restored))
-            if message.flags & RENAME_WHITEOUT:
-                owners += footprint.owners(txn, "mknod", message)
-        is_chown = kind == "setattr" and bool(footprint.new_owners(message))
-        if is_chown and len(set(owners)) == 2 and not (request.after or message.ino in self._assigned):
-            is_chown = False  # one user and one group: the new owners are the old ones
-        scope = owner_scope(stream.volume, owners)
-        if request.after:  # the journal before it charges only reserved owners, and at most a window
-            scope += tuple(self._table.headroom.reserved(stream.session))
-            cost_bytes += is_chown * footprint.WINDOW_BYTES
-        # The owners or the size are unknown if an inode is not created yet, or if a chown races with another change.
-        is_not_created = not request.after and any(inode_creation.is_leased(txn, stream.session, ino) for ino in named)
-        is_racing = message.ino in self._named if is_chown else not self._assigned.keys().isdisjoint(named)
-        if kind in _COPYING_TREES or is_not_created or (is_racing and kind not in footprint.NEUTRAL):
-            scope, cost_bytes = (any_owner(stream.volume),), BYTES_MAX
+        """Add the accounts of the users and groups that a change may charge. The state names them, unless a change in progress
+        may make the state outdated. Then the change counts as taking everything from everybody."""
+        message = getattr(request, kind)
+        named = footprint.inodes(kind, message)
+        owners, restored_bytes = self._owners(kind, message)
+        is_chown = kind == "setattr" and self._may_give_away(request, owners)
+        if self._has_unknown_owners(stream.session, request, kind, named, is_chown=is_chown):
+            scope: Scope = (any_owner(stream.volume),)
+            cost_bytes = BYTES_MAX
+        else:
+            scope = owner_scope(stream.volume, owners)
+            cost_bytes = (charge.cost_bytes or footprint.cost_bytes(self._txn, kind, message)) + restored_bytes
+            if request.after:  # the journal before it charges only reserved owners, and at most a window
+                scope += tuple(self._table.headroom.reserved(stream.session))
+                cost_bytes += is_chown * footprint.WINDOW_BYTES
         assigns = tuple(named if is_chown else footprint.new_inodes(kind, message))
         return _Charge(tuple({*charge.scope, *scope}), cost_bytes, charge.rescopes, footprint.count(kind, message), assigns)
+
+    def _owners(self, kind: str, message: Any) -> tuple[list[int], int]:
+        """The owners that a change charges in the present state, and the bytes that it restores to them from the trash."""
+        txn = self._txn
+        owners = footprint.owners(txn, kind, message)
+        if kind != "rename":
+            return owners, 0
+        moved = footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)])
+        restored = [one for one in moved if one.flags & TRASHED]
+        whiteout = footprint.owners(txn, "mknod", message) if message.flags & RENAME_WHITEOUT else []
+        return owners + footprint.owners_of(restored) + whiteout, sum(map(bytes_of, restored))
+
+    def _may_give_away(self, request: meta_pb2.Request, owners: list[int]) -> bool:
+        """Whether a SetAttr may give its inode to another user or group. `owners`: the old ones and the new ones."""
+        names_old_owners = len(set(owners)) == 2  # one user and one group
+        may_be_outdated = bool(request.after) or request.setattr.ino in self._assigned
+        return bool(footprint.new_owners(request.setattr)) and (may_be_outdated or not names_old_owners)
+
+    def _has_unknown_owners(
+        self, session: int, request: meta_pb2.Request, kind: str, named: list[int], *, is_chown: bool
+    ) -> bool:
+        """Whether the state cannot tell whom a change charges, or how much: it copies a tree, its inode is not created yet, or
+        a chown races with another change of the inode."""
+        if kind in _COPYING_TREES:
+            return True
+        if not request.after and any(inode_creation.is_leased(self._txn, session, ino) for ino in named):
+            return True
+        rivals = self._named if is_chown else self._assigned
+        return kind not in footprint.NEUTRAL and not rivals.keys().isdisjoint(named)
 
     def _charge_under_limits(self, volume: int, kind: str, message: Any) -> _Charge:
         txn, scope_of = self._txn, partial(self._table.headroom.scope, volume)
