@@ -27,7 +27,7 @@ from keelfs.client.lease.replay import Made
 from keelfs.client.session.events import DORMANT, RECONNECTED
 from keelfs.core import errors, footprint
 from keelfs.core.declaration import Does, Leased
-from keelfs.core.entry import RENAME_WHITEOUT, NoteReads
+from keelfs.core.entry import RENAME_WHITEOUT, NoteReads, Result
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
@@ -321,43 +321,52 @@ class Router:
 
     def _apply(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> pb.Response:
         """Apply a change locally, add it to the journal, and return the answer that the leader will give. Raises FsError."""
-        state, packer, pack = self.state, self.journal.packer, None
-        # Ask the packer first: once the change is applied, it cannot be refused any more.
-        spills = kind == "commit_slices" and request.commit_slices.spills
-        parts = packer.admit(request.commit_slices) if spills and packer is not None else None
-        if spills and parts is None:
-            raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
-        if kind == "commit_slices" and packer is not None and self.journal.batcher.continues_burst(request.commit_slices):
-            parts = packer.admit_inline(request.commit_slices)
-        now_ns = self._link.time.now_ns()
+        state, packer = self.state, self.journal.packer
+        # First all that may refuse the change, or that needs the old state.
+        parts = self._admit(request.commit_slices) if kind == "commit_slices" else None
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
+        now_ns = self._link.time.now_ns()
         result = state.change(request, kind, now_ns)
+
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `before` and `found` let the leader detect a conflict with another mount.
         request.at_ns, request.seen = now_ns, state.version >> VERSION_SHIFT
         if before:
             request.before = before
-        elif kind == "create":
+        if kind == "create" and result.inode is not None:
             request.create.exclusive = True  # a late one must not open another mount's file
-        elif kind in footprint.REMOVING:
-            fields = footprint.FIELDS[kind]
-            request.found.extend(named[len(fields.parents) + len(fields.inodes) :])
-        for inode in (result.inode, result.other):
-            if inode is not None and not inode.nlink:
-                self.held.removed(inode.ino)
-        if parts is not None and packer is not None:
-            pack = packer.add(request.commit_slices, parts, state.has_contents)
-        elif kind == "create" and result.inode is not None:
             self._link.session.hold(result.inode.ino)
+        elif kind in footprint.REMOVING:
+            self._note_removal(request, kind, named, result)
         encode_success(response := pb.Response(), result, 0)
         if result.existed:  # nothing has changed
             return response
+
+        pack = None if parts is None or packer is None else packer.add(request.commit_slices, parts, state.has_contents)
         if self.on_change is not None:
             self.on_change(request, response, pack is not None or kind == "create" or self.journal.is_queueing)
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
         self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack)
         self.held.trim()
         return response
+
+    def _admit(self, commit: pb.CommitSlices) -> list[bytes] | None:
+        """The parts of a commit that go into a pack; None: it has none. Raises FsError if it needs a pack and none takes it."""
+        packer = self.journal.packer
+        parts = packer.admit(commit) if commit.spills and packer is not None else None
+        if commit.spills and parts is None:
+            raise errors.FsError(errno.EOPNOTSUPP, "no pack takes the data now")
+        if packer is not None and self.journal.batcher.continues_burst(commit):
+            return packer.admit_inline(commit)
+        return parts
+
+    def _note_removal(self, request: pb.Request, kind: str, named: list[int], result: Result) -> None:
+        """Record in the request which inodes its names led to, and forget those that have no name any more."""
+        fields = footprint.FIELDS[kind]
+        request.found.extend(named[len(fields.parents) + len(fields.inodes) :])
+        for inode in (result.inode, result.other):
+            if inode is not None and not inode.nlink:
+                self.held.removed(inode.ino)
 
     def _change_there(self, request: pb.Request, kind: str, named: list[int]) -> _Answer:
         if kind == "commit_slices" and request.commit_slices.spills:
