@@ -7,18 +7,14 @@ from dataclasses import field
 from keelfs.core.declaration import Despite, DiskUse, Does, Op, operation
 
 
-@operation(
-    "add_grant", "access.grant_table.add", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("add_grant", "access.grant_table.add", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class AddGrant(Op):
     grant_json: str
 
 
-@operation(
-    "revoke_grant", "access.grant_table.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("revoke_grant", "access.grant_table.revoke", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class RevokeGrant(Op):
     """The grant of `name` with this subject; without a role, all its grants."""
 
@@ -28,10 +24,8 @@ class RevokeGrant(Op):
     path: bytes = b""
 
 
-@operation(
-    "skip_numbers", "cluster.forks.skip", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
-    visible=False, since=0, volume="none", sent=None,
-)  # fmt: skip
+@operation("skip_numbers", "cluster.forks.skip", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=False, since=0, volume="none", sent=None)  # fmt: skip
 class SkipNumbers(Op):
     """Skip slice numbers; at a fork of the state, inode and session numbers too (cluster/forks.py)."""
 
@@ -39,18 +33,14 @@ class SkipNumbers(Op):
     is_fork: bool = False
 
 
-@operation(
-    "raise_format", "cluster.formats.raise_to", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("raise_format", "cluster.formats.raise_to", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class RaiseFormat(Op):
     format: int
 
 
-@operation(
-    "set_backups", "cluster.backups.set_backups", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("set_backups", "cluster.backups.set_backups", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class SetBackups(Op):
     """The fields of BackupSettings (cluster/backups.py)."""
 
@@ -60,10 +50,8 @@ class SetBackups(Op):
     since_s: int
 
 
-@operation(
-    "note_rehearsal", "cluster.backups.note_rehearsal", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("note_rehearsal", "cluster.backups.note_rehearsal", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False,
+    since=0, volume="none", sent=None)  # fmt: skip
 class NoteRehearsal(Op):
     """A restore from this archive was rehearsed, with this result."""
 
@@ -72,10 +60,8 @@ class NoteRehearsal(Op):
     warning: str
 
 
-@operation(
-    "set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("set_group", "cluster.catalog.set_group", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class SetGroup(Op):
     """The fields of a Group (cluster/catalog.py)."""
 
@@ -85,10 +71,8 @@ class SetGroup(Op):
     draining: bool
 
 
-@operation(
-    "set_place", "cluster.catalog.set_place", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("set_place", "cluster.catalog.set_place", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class SetPlace(Op):
     name: str
     group: int
@@ -97,19 +81,15 @@ class SetPlace(Op):
     created_ns: int = 0
 
 
-@operation(
-    "join_catalog", "cluster.catalog.join", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("join_catalog", "cluster.catalog.join", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class JoinCatalog(Op):
     group: int
     counters: tuple[int, ...]  # of the first group
 
 
-@operation(
-    "end_mirror", "cluster.mirror.end", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("end_mirror", "cluster.mirror.end", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
+    sent=None)  # fmt: skip
 class EndMirror(Op):
     """Stop mirroring: the cluster replaces its source. `cluster` is its own id, `source` the addresses of the source's
     nodes (empty: those in the state), `index` and `digest` are those of the last record that it has.
@@ -126,10 +106,8 @@ class EndMirror(Op):
     spread: int = 0
 
 
-@operation(
-    "mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("mirror_store", "cluster.mirror.keep", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class MirrorStore(Op):
     """A mirror's own object store. It holds all data that the source's records up to `index` refer to; 0 = the store is new."""
 
@@ -140,10 +118,8 @@ class MirrorStore(Op):
     incomplete: tuple[int, ...] = ()  # as in claims.Holdings
 
 
-@operation(
-    "mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class MirrorSource(Op):
     """The mirror's source, which has this id, is at these admin addresses now."""
 
@@ -151,10 +127,8 @@ class MirrorSource(Op):
     source: str  # separated by commas
 
 
-@operation(
-    "note_mirror", "cluster.claims.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("note_mirror", "cluster.claims.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0,
+    volume="none", sent=None)  # fmt: skip
 class NoteMirror(Op):
     """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
 
@@ -172,18 +146,14 @@ class NoteMirror(Op):
     incomplete: tuple[int, ...] = ()
 
 
-@operation(
-    "forget_mirror", "cluster.claims.forget", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("forget_mirror", "cluster.claims.forget", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class ForgetMirror(Op):
     cluster: str
 
 
-@operation(
-    "fence", "cluster.succession.replace", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("fence", "cluster.succession.replace", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class Fence(Op):
     """Another cluster has replaced this one in `epoch`. It has the records up to `index`; 0 = all before this entry."""
 

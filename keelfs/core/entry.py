@@ -105,12 +105,10 @@ class OwnerCheck:
 UNCHECKED: Final = OwnerCheck()
 
 
-@operation(
-    "create", "ops.create.create", Does.MAKE_INODE | Does.ADD_NAME | Does.OPEN, DiskUse.GROWS, Despite.NOTHING, visible=True,
-    since=0, volume=None,
+@operation("create", "ops.create.create", Does.MAKE_INODE | Does.ADD_NAME | Does.OPEN, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT,
-        Successor.ONCE, timed=True),
-)  # fmt: skip
+        Successor.ONCE, timed=True))  # fmt: skip
 class Create(Op):
     """Create a regular file. If the name exists and `exclusive` is not set, the result is the existing file (`existed`)."""
 
@@ -123,11 +121,10 @@ class Create(Op):
     ino: int = 0  # 0 = take it from the counter; otherwise from a range leased to the session
 
 
-@operation(
-    "mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+@operation("mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class MkDir(Op):
     parent: Ino
     name: bytes
@@ -137,11 +134,10 @@ class MkDir(Op):
     ino: int = 0
 
 
-@operation(
-    "mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+@operation("mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class MkNod(Op):
     """Create an inode of any type that mknod(2) supports: regular file, FIFO, socket, character or block device. `mode` holds
     the type."""
@@ -155,11 +151,10 @@ class MkNod(Op):
     ino: int = 0
 
 
-@operation(
-    "symlink", "ops.create.symlink", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
-    volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+@operation("symlink", "ops.create.symlink", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True,
+    since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class SymLink(Op):
     parent: Ino
     name: bytes
@@ -168,12 +163,10 @@ class SymLink(Op):
     ino: int = 0
 
 
-@operation(
-    "link", "ops.link.apply", Does.ADD_NAME | Does.ORPHAN | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING, visible=True,
-    since=0, volume=None,
+@operation("link", "ops.link.apply", Does.ADD_NAME | Does.ORPHAN | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.DEPENDS), ByName("parent", May.SEARCH)), Leased.HOLDER, Retry.IF_UNSENT,
-        Successor.ONCE, timed=True),
-)  # fmt: skip
+        Successor.ONCE, timed=True))  # fmt: skip
 class Link(Op):
     ino: Ino
     parent: Ino
@@ -181,24 +174,20 @@ class Link(Op):
     cred: Cred
 
 
-@operation(
-    "unlink", "ops.remove.unlink", Does.REMOVE_NAME | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
+@operation("unlink", "ops.remove.unlink", Does.REMOVE_NAME | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
     volume=None,
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
-        timed=True),
-)  # fmt: skip
+        timed=True))  # fmt: skip
 class Unlink(Op):
     parent: Ino
     name: bytes
     cred: Cred
 
 
-@operation(
-    "rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING,
+@operation("rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING,
     visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
-        timed=True),
-)  # fmt: skip
+        timed=True))  # fmt: skip
 class RmDir(Op):
     parent: Ino
     name: bytes
@@ -207,14 +196,12 @@ class RmDir(Op):
     mark_value: bytes = b""
 
 
-@operation(
-    "rename", "ops.rename.apply",
+@operation("rename", "ops.rename.apply",
     Does.ADD_NAME | Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT | Does.BRING_DATA, DiskUse.SAVES,
     Despite.NOTHING, visible=True, since=0, volume="of_parent",
     sent=Sent(Mode.READ_WRITE,
         (ByName("parent", May.DEPENDS, existing="name"), ByName("parent2", May.SEARCH, existing="name2")), Leased.HOLDER,
-        Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+        Retry.IF_UNSENT, Successor.ONCE, timed=True))  # fmt: skip
 class Rename(Op):
     parent: Ino
     name: bytes
@@ -224,11 +211,10 @@ class Rename(Op):
     cred: Cred
 
 
-@operation(
-    "setattr", "ops.setattr.apply", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES, Despite.NOTHING,
+@operation("setattr", "ops.setattr.apply", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES, Despite.NOTHING,
     visible=True, since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class SetAttr(Op):
     ino: Ino
     valid: int  # SetAttrValid bits
@@ -256,11 +242,10 @@ class NewSlice:
     digests: bytes = b""  # data/digests.py
 
 
-@operation(
-    "commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS, Despite.NOTHING,
-    visible=True, since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+@operation("commit_slices", "ops.commit_slices.apply", Does.WRITE | Does.RESIZE | Does.ADD_SLICES, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
+        timed=True))  # fmt: skip
 class CommitSlices(Op):
     ino: Ino
     slices: tuple[NewSlice, ...]
@@ -295,12 +280,10 @@ class NewFile(NamedTuple):
         return self[:6]
 
 
-@operation(
-    "create_files", "ops.create_files.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.ADD_SLICES, DiskUse.GROWS, Despite.NOTHING,
-    visible=True, since=0, volume=None,
+@operation("create_files", "ops.create_files.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.ADD_SLICES, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.DEPENDS, each="files"),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
-        timed=True),
-)  # fmt: skip
+        timed=True))  # fmt: skip
 class CreateFiles(Op):
     """Create finished files. `spills` and `kill_priv` are as in CommitSlices."""
 
@@ -310,11 +293,10 @@ class CreateFiles(Op):
     kill_priv: bool = False
 
 
-@operation(
-    "setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,
+@operation("setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,
     visible=True, since=0, volume=None,
-    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class SetXattr(Op):
     ino: Ino
     name: bytes
@@ -324,11 +306,10 @@ class SetXattr(Op):
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@operation(
-    "removexattr", "ops.xattr.remove_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES, Despite.NOTHING,
-    visible=True, since=0, volume="of_ino",
-    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+@operation("removexattr", "ops.xattr.remove_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.SAVES,
+    Despite.NOTHING, visible=True, since=0, volume="of_ino",
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class RemoveXattr(Op):
     ino: Ino
     name: bytes
@@ -336,10 +317,8 @@ class RemoveXattr(Op):
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@operation(
-    "lease_ids", "ops.lease_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True),
-)  # fmt: skip
+@operation("lease_ids", "ops.lease_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
 class LeaseIds(Op):
     """Lease new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
     committed."""
@@ -349,22 +328,19 @@ class LeaseIds(Op):
     returned: tuple[int, ...] = ()
 
 
-@operation(
-    "finish_deletes", "ops.finish_deletes.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=False, since=0,
+@operation("finish_deletes", "ops.finish_deletes.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=False, since=0,
     volume="of_slices",
-    sent=Sent(Mode.READ_WRITE, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=False),
-)  # fmt: skip
+    sent=Sent(Mode.READ_WRITE, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=False))  # fmt: skip
 class FinishDeletes(Op):
     """The objects of these slices are deleted: remove the slices from the delete queue."""
 
     slices: tuple[int, ...]
 
 
-@operation(
-    "set_lock", "ops.lock.set_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False, since=0,
+@operation("set_lock", "ops.lock.set_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False, since=0,
     volume=None,
-    sent=Sent(Mode.READ_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.NEUTRAL, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.READ_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.NEUTRAL, Retry.NEVER, Successor.COMPLETE,
+        timed=True))  # fmt: skip
 class SetLock(Op):
     """Take, change or release a lock on the range first..last (inclusive). With `wait`, a lock that conflicts is queued under
     the seq."""
@@ -379,22 +355,19 @@ class SetLock(Op):
     wait: bool = False
 
 
-@operation(
-    "cancel_lock", "ops.lock.cancel_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False, since=0,
-    volume=None,
-    sent=Sent(Mode.READ_ONLY, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=True),
-)  # fmt: skip
+@operation("cancel_lock", "ops.lock.cancel_lock", Does.LOCK, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE, visible=False,
+    since=0, volume=None,
+    sent=Sent(Mode.READ_ONLY, (), Leased.OVERTAKES, Retry.NEVER, Successor.DROP, timed=True))  # fmt: skip
 class CancelLock(Op):
     """Stop waiting for the SetLock with this seq."""
 
     seq: int
 
 
-@operation(
-    "fallocate", "ops.fallocate.apply", Does.WRITE | Does.RESIZE, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+@operation("fallocate", "ops.fallocate.apply", Does.WRITE | Does.RESIZE, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.ONCE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.WRITE),), Leased.HOLDER, Retry.NEVER, Successor.ONCE,
+        timed=True))  # fmt: skip
 class Fallocate(Op):
     ino: Ino
     mode: int  # FALLOC_FL_*
@@ -403,12 +376,10 @@ class Fallocate(Op):
     kill_priv: bool = False
 
 
-@operation(
-    "copy_range", "ops.copy_range.apply", Does.WRITE | Does.RESIZE | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING,
+@operation("copy_range", "ops.copy_range.apply", Does.WRITE | Does.RESIZE | Does.BRING_DATA, DiskUse.GROWS, Despite.NOTHING,
     visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.READ), ByNumber("ino2", May.WRITE)), Leased.SERVICE, Retry.NEVER,
-        Successor.ONCE, timed=True),
-)  # fmt: skip
+        Successor.ONCE, timed=True))  # fmt: skip
 class CopyRange(Op):
     """Make a range of `ino2` share the slices of a range of `ino`."""
 
@@ -420,11 +391,10 @@ class CopyRange(Op):
     kill_priv: bool = False
 
 
-@operation(
-    "compact_chunk", "ops.compact_chunk.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
+@operation("compact_chunk", "ops.compact_chunk.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
     volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.SERVICE, Retry.NEVER, Successor.DROP, timed=False),
-)  # fmt: skip
+    sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.DEPENDS),), Leased.SERVICE, Retry.NEVER, Successor.DROP,
+        timed=False))  # fmt: skip
 class CompactChunk(Op):
     """Replace `ranges` of a chunk by a new slice, which holds their bytes one after the other. The bytes were read
     from the extents that `digest` identifies."""
@@ -438,10 +408,8 @@ class CompactChunk(Op):
     fills: bool = False  # the ranges may have holes and zeros
 
 
-@operation(
-    "repack", "ops.repack.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
-    sent=Sent(Mode.READ_WRITE, (), Leased.SERVICE, Retry.NEVER, Successor.DROP, timed=False),
-)  # fmt: skip
+@operation("repack", "ops.repack.apply", Does.ADD_SLICES, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (), Leased.SERVICE, Retry.NEVER, Successor.DROP, timed=False))  # fmt: skip
 class Repack(Op):
     """Point the extents of `chunks` at the copies of their bytes in a new slice of `size` bytes."""
 
@@ -452,11 +420,10 @@ class Repack(Op):
     digests: bytes = b""  # of the new slice
 
 
-@operation(
-    "tmpfile", "ops.create.tmp_file", Does.MAKE_INODE | Does.ORPHAN | Does.OPEN, DiskUse.GROWS, Despite.NOTHING, visible=True,
-    since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.NEUTRAL, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+@operation("tmpfile", "ops.create.tmp_file", Does.MAKE_INODE | Does.ORPHAN | Does.OPEN, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.NEUTRAL, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class TmpFile(Op):
     """Create a regular file without a name, for O_TMPFILE. `parent` is the directory given to open(2)."""
 
@@ -467,20 +434,19 @@ class TmpFile(Op):
     ino: int = 0
 
 
-@operation(
-    "set_flags", "ops.set_flags.apply", Does.SET_ATTRIBUTES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0, volume=None,
-    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE, timed=True),
-)  # fmt: skip
+@operation("set_flags", "ops.set_flags.apply", Does.SET_ATTRIBUTES, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
+    volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
+        timed=True))  # fmt: skip
 class SetFlags(Op):
     ino: Ino
     flags: int  # FS_*_FL of ioctl_iflags(2)
     cred: Cred
 
 
-@operation(
-    "note_reads", "ops.note_reads.apply", Does.NOTHING, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False),
-)  # fmt: skip
+@operation("note_reads", "ops.note_reads.apply", Does.NOTHING, DiskUse.SAVES, Despite.NOTHING, visible=False, since=0,
+    volume=None,
+    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=False))  # fmt: skip
 class NoteReads(Op):
     """Record that these inodes were read, the last of them at `atime_ns`."""
 
@@ -488,12 +454,10 @@ class NoteReads(Op):
     atime_ns: int
 
 
-@operation(
-    "clone", "ops.clone.apply", Does.ADD_NAME | Does.BRING_DATA | Does.COPY_TREE | Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING,
-    visible=True, since=0, volume=None,
+@operation("clone", "ops.clone.apply", Does.ADD_NAME | Does.BRING_DATA | Does.COPY_TREE | Does.SUM_UP, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByNumber("ino", May.SEE), ByName("parent", May.SEARCH)), Leased.SERVICE, Retry.NEVER,
-        Successor.COMPLETE, timed=False),
-)  # fmt: skip
+        Successor.COMPLETE, timed=False))  # fmt: skip
 class Clone(Op):
     """Give a name to the copy of `ino` that was made for this session and seq."""
 
@@ -503,11 +467,10 @@ class Clone(Op):
     cred: Cred
 
 
-@operation(
-    "create_snapshot", "ops.snapshot.create", Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+@operation("create_snapshot", "ops.snapshot.create", Does.SUM_UP, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
     volume="of_ino",
-    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
+        timed=True))  # fmt: skip
 class CreateSnapshot(Op):
     """`path`: of the directory from the volume's root, with a leading "/". It is only recorded, and only if it is right."""
 
@@ -519,21 +482,18 @@ class CreateSnapshot(Op):
     period: str = ""  # of the schedule that asks for it
 
 
-@operation(
-    "delete_snapshot", "ops.snapshot.delete", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+@operation("delete_snapshot", "ops.snapshot.delete", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
     volume="stated",
-    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
 class DeleteSnapshot(Op):
     volume: int  # a session's own applies instead
     number: int
     cred: Cred
 
 
-@operation(
-    "hold_snapshot", "ops.snapshot.hold", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
-    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+@operation("hold_snapshot", "ops.snapshot.hold", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="stated",
+    sent=Sent(Mode.READ_WRITE, (), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
 class HoldSnapshot(Op):
     """Protect a snapshot from deletion under the name `hold`, or end that."""
 
@@ -544,11 +504,10 @@ class HoldSnapshot(Op):
     cred: Cred
 
 
-@operation(
-    "schedule_snapshots", "ops.snapshot.set_schedule", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
-    volume="stated",
-    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE, timed=True),
-)  # fmt: skip
+@operation("schedule_snapshots", "ops.snapshot.set_schedule", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True,
+    since=0, volume="stated",
+    sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
+        timed=True))  # fmt: skip
 class ScheduleSnapshots(Op):
     """Replace a directory's schedule: how many snapshots of each period are kept. All 0: remove it."""
 
@@ -560,10 +519,8 @@ class ScheduleSnapshots(Op):
     cred: Cred
 
 
-@operation(
-    "open_session", "ops.session.open_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
-    visible=True, since=0, volume="stated", sent=None,
-)  # fmt: skip
+@operation("open_session", "ops.session.open_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=True, since=0, volume="stated", sent=None)  # fmt: skip
 class OpenSession(Op):
     volume: int
     root: Ino
@@ -573,20 +530,16 @@ class OpenSession(Op):
     wakes: int = 0  # a dormant session, to open instead of a new one
 
 
-@operation(
-    "close_session", "ops.session.close_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
-    visible=True, since=0, volume="of_session", fallback="ops.session.abandon", sent=None,
-)  # fmt: skip
+@operation("close_session", "ops.session.close_session", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE,
+    visible=True, since=0, volume="of_session", fallback="ops.session.abandon", sent=None)  # fmt: skip
 class CloseSession(Op):
     session: int
     expired: bool
     keep: bool = False  # the session becomes dormant
 
 
-@operation(
-    "create_volume", "ops.create_volume.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
-    volume="named", sent=None,
-)  # fmt: skip
+@operation("create_volume", "ops.create_volume.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="named", sent=None)  # fmt: skip
 class CreateVolume(Op):
     name: str
     settings_json: str
@@ -595,10 +548,8 @@ class CreateVolume(Op):
     mode: int
 
 
-@operation(
-    "destroy_volume", "ops.destroy_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.LOST_STORE, visible=True,
-    since=0, volume="stated", sent=None,
-)  # fmt: skip
+@operation("destroy_volume", "ops.destroy_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.LOST_STORE,
+    visible=True, since=0, volume="stated", sent=None)  # fmt: skip
 class DestroyVolume(Op):
     """Delete a volume, at most `limit` inodes per entry, deepest first. Repeated until `count` of the result is 0."""
 
@@ -606,10 +557,8 @@ class DestroyVolume(Op):
     limit: int
 
 
-@operation(
-    "set_volume", "ops.set_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=True, since=0,
-    volume="stated", sent=None,
-)  # fmt: skip
+@operation("set_volume", "ops.set_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.LOST_STORE, visible=True, since=0,
+    volume="stated", sent=None)  # fmt: skip
 class SetVolume(Op):
     volume: int
     settings_json: str  # only the settings that change
@@ -626,10 +575,8 @@ class SetVolume(Op):
         return not rules.isdisjoint(json.loads(self.settings_json))
 
 
-@operation(
-    "set_quota", "ops.set_quota.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
-    sent=None,
-)  # fmt: skip
+@operation("set_quota", "ops.set_quota.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="stated", sent=None)  # fmt: skip
 class SetQuota(Op):
     """Set the limits of a directory, user or group. `limits` None restores the default; a directory has no limits by
     default."""
@@ -640,10 +587,8 @@ class SetQuota(Op):
     limits: Limits | None
 
 
-@operation(
-    "set_junction", "ops.set_junction.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.SET_ATTRIBUTES, DiskUse.GROWS,
-    Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None,
-)  # fmt: skip
+@operation("set_junction", "ops.set_junction.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.SET_ATTRIBUTES, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None)  # fmt: skip
 class SetJunction(Op):
     """Attach the volume `target` at a directory, which is created if it is missing. An empty `target` detaches."""
 
@@ -652,10 +597,8 @@ class SetJunction(Op):
     target: str
 
 
-@operation(
-    "repair", "ops.repair.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE, visible=True,
-    since=0, volume="of_keys", sent=None,
-)  # fmt: skip
+@operation("repair", "ops.repair.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=True, since=0, volume="of_keys", sent=None)  # fmt: skip
 class Repair(Op):
     """Change the values of keys, if each key still has the value that the check saw."""
 
@@ -663,10 +606,8 @@ class Repair(Op):
     corrections: tuple[Correction, ...] = ()
 
 
-@operation(
-    "remove_tree", "ops.remove.remove_tree", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT, DiskUse.SAVES,
-    Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None,
-)  # fmt: skip
+@operation("remove_tree", "ops.remove.remove_tree", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT,
+    DiskUse.SAVES, Despite.NOTHING, visible=True, since=0, volume="of_parent", sent=None)  # fmt: skip
 class RemoveTree(Op):
     """Remove a file, or a directory with everything in it: to the trash, or permanently (`for_good`)."""
 
@@ -677,9 +618,8 @@ class RemoveTree(Op):
     split: bool = False  # it is part of a tree in the trash, and becomes an entry of its own
 
 
-@operation(
-    "sweep", "ops.sweep.apply", Does.ORPHAN, DiskUse.SAVES, Despite.FENCE, visible=True, since=0, volume="stated", sent=None,
-)  # fmt: skip
+@operation("sweep", "ops.sweep.apply", Does.ORPHAN, DiskUse.SAVES, Despite.FENCE, visible=True, since=0, volume="stated",
+    sent=None)  # fmt: skip
 class Sweep(Op):
     """Remove what is left of removed trees, and the hours of the trash that have expired, about `limit` inodes at a time. Open
     inodes stay as orphans: those in `held`, which is what the leader knew at the version `since`, and all inodes created
@@ -694,9 +634,8 @@ class Sweep(Op):
     victims: tuple[Ino, ...] = ()
 
 
-@operation(
-    "reap", "ops.reap.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="of_inodes", sent=None,
-)  # fmt: skip
+@operation("reap", "ops.reap.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0, volume="of_inodes",
+    sent=None)  # fmt: skip
 class Reap(Op):
     """Remove orphans that, as the leader knows, no session has open. An orphan with more than `chunk_limit` chunks loses that
     many and stays. An inode that has a name again, or is gone, is skipped."""
@@ -705,10 +644,8 @@ class Reap(Op):
     chunk_limit: int
 
 
-@operation(
-    "mirror_record", "machine.follow_record", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("mirror_record", "machine.follow_record", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class MirrorRecord(Op):
     """An entry of the mirror's source: `entry` has the source's index, `payload` is its encoded form."""
 
@@ -719,10 +656,8 @@ class MirrorRecord(Op):
     counters: tuple[int, ...] = ()  # their values before the entry (volumes.py), if it was `switched`
 
 
-@operation(
-    "turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="none",
-    sent=None,
-)  # fmt: skip
+@operation("turn_mirror", "machine.turn_mirror", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="none", sent=None)  # fmt: skip
 class TurnMirror(Op):
     """Follow another cluster, which has replaced the source. `entry` and `digest` are those of its record of the
     promotion; `payload` is the encoded entry."""
@@ -734,10 +669,8 @@ class TurnMirror(Op):
     entry: Entry
 
 
-@operation(
-    "begin_load", "ops.begin_load.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="named",
-    sent=None,
-)  # fmt: skip
+@operation("begin_load", "ops.begin_load.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="named", sent=None)  # fmt: skip
 class BeginLoad(Op):
     """Create a volume to be filled from a dump of at most `nodes_max` nodes. Repeated with the same dump, it resumes the
     load."""
@@ -749,10 +682,8 @@ class BeginLoad(Op):
     origins: tuple[LoadOrigin, ...]
 
 
-@operation(
-    "load_nodes", "ops.load_nodes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="stated",
-    sent=None,
-)  # fmt: skip
+@operation("load_nodes", "ops.load_nodes.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="stated", sent=None)  # fmt: skip
 class LoadNodes(Op):
     """Batch number `batch` of a dump. `encoded` is the encoded form of `nodes`, which the log keeps."""
 
@@ -763,10 +694,8 @@ class LoadNodes(Op):
     owners: tuple[LoadedOwner, ...] = field(default=(), compare=False)
 
 
-@operation(
-    "finish_load", "ops.finish_load.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0, volume="stated",
-    sent=None,
-)  # fmt: skip
+@operation("finish_load", "ops.finish_load.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
+    volume="stated", sent=None)  # fmt: skip
 class FinishLoad(Op):
     """Complete a load: all batches and nodes have arrived, and the volume may be used."""
 
@@ -775,10 +704,8 @@ class FinishLoad(Op):
     nodes: int
 
 
-@operation(
-    "grow_clone", "ops.grow_clone.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume="stated",
-    sent=None,
-)  # fmt: skip
+@operation("grow_clone", "ops.grow_clone.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
+    volume="stated", sent=None)  # fmt: skip
 class GrowClone(Op):
     """A step of the copy for the Clone with this `session` and `seq`."""
 
@@ -790,20 +717,16 @@ class GrowClone(Op):
     pieces: tuple[ClonePiece, ...]
 
 
-@operation(
-    "recharge", "ops.recharge.apply", Does.RESIZE, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume="of_ino",
-    sent=None,
-)  # fmt: skip
+@operation("recharge", "ops.recharge.apply", Does.RESIZE, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
+    volume="of_ino", sent=None)  # fmt: skip
 class Recharge(Op):
     """Charge the next directories that hold names of a file for its current size."""
 
     ino: Ino
 
 
-@operation(
-    "drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0, volume="of_clone",
-    sent=None,
-)  # fmt: skip
+@operation("drop_clone", "ops.drop_clone.apply", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+    volume="of_clone", sent=None)  # fmt: skip
 class DropClone(Op):
     """Discard a copy that did not get a name."""
 
@@ -811,10 +734,8 @@ class DropClone(Op):
     seq: int
 
 
-@operation(
-    "leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
-    visible=False, since=0, volume="stated", sent=None,
-)  # fmt: skip
+@operation("leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=False, since=0, volume="stated", sent=None)  # fmt: skip
 class LeaveVolume(Op):
     """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
     to remove. `why`: the reason of an abort. `created_ns`: of the volume, for OUTDATED."""
@@ -829,10 +750,8 @@ class LeaveVolume(Op):
     created_ns: int = 0
 
 
-@operation(
-    "receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False, since=0,
-    volume="stated", sent=None,
-)  # fmt: skip
+@operation("receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False,
+    since=0, volume="stated", sent=None)  # fmt: skip
 class ReceiveVolume(Op):
     """A step of a move at its target (ops/receive_volume.py). `group`: the source. `moves` and `attempt` are the ticket.
     `batch`: how many batches came before. `owner`, `owner_in`: see cluster/moves.py."""
@@ -851,10 +770,8 @@ class ReceiveVolume(Op):
     owner_in: str = ""
 
 
-@operation(
-    "raise_numbers", "ops.receive_volume.raise_numbers", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
-    volume="none", sent=None,
-)  # fmt: skip
+@operation("raise_numbers", "ops.receive_volume.raise_numbers", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False,
+    since=0, volume="none", sent=None)  # fmt: skip
 class RaiseNumbers(Op):
     """Raise the counters and the versions to those of a move's source."""
 
