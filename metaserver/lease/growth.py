@@ -15,9 +15,11 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from keelfs.core import footprint, keys, machine, reads
+from keelfs.core.declaration import DiskUse, Does
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.usage import bytes_of, ledger
 from keelfs.core.model import FILE_SIZE_MAX
+from keelfs.core.operations import OPERATIONS, changes_that
 from keelfs.core.ops import copy_range
 from keelfs.core.ops.fallocate import KEEP_SIZE, ZERO_RANGE
 from keelfs.core.space import quotas
@@ -42,6 +44,8 @@ _STATED_BYTES: Final[dict[str, Callable[[Any], int]]] = {
     "fallocate": lambda m: 0 if m.mode & ~(KEEP_SIZE | ZERO_RANGE) or m.length > FILE_SIZE_MAX else m.length,
     "copy_range": lambda m: min(m.length, copy_range.BYTES_MAX),  # a kernel ends the range at the end of the source
 }
+for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
+    assert OPERATIONS[_kind].declared.disk is not DiskUse.GROWS, f"count the bytes of {_kind} here and in footprint.cost_bytes"
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import machine
+from keelfs.core.declaration import operation
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import ClonePiece, CopiedRange, Ino, Inode
@@ -188,8 +189,19 @@ SERVICE_OPS = st.one_of(
 )
 
 
-def test_every_operation_has_all_its_rows():
-    """Those that docs/ARCHITECTURE.md names under "Adding an operation"."""
+def test_a_message_with_other_fields_than_its_operation_gets_no_decoder():
+    with pytest.raises(TypeError, match="different fields"):
+        wire.copying_decoder(ops.Unlink, meta_pb2.RmDir.DESCRIPTOR)
+
+
+def test_a_declaration_cannot_leave_out_a_fact():
+    facts = ops.Unlink.declared._asdict() | {"kind": "other"}
+    for missing in facts.keys() - {"fallback"}:
+        with pytest.raises(TypeError, match=missing):
+            operation(**{name: fact for name, fact in facts.items() if name != missing})
+
+
+def test_every_message_has_an_operation():
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
     assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.READERS}

@@ -375,6 +375,8 @@ class Replay:
                 draft.shift(start, length)
             elif mode & (PUNCH_HOLE | ZERO_RANGE):
                 draft.put(start, start + length)
+        else:
+            assert kind not in footprint.WRITING, f"the copy would lack what {kind} has written"
 
     # --- the end ---
 
