@@ -2,5 +2,5 @@
 
 session_streams.py   takes the frames of all streams; attachments.py handles the first one
 requests.py          checks each request, and sends a change to the log
-queries.py           answers a read; QUERIES has a row for each kind
+queries.py           answers a read; one function for each kind
 """
