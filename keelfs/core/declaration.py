@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import ClassVar, Final, NamedTuple, TypeVar, dataclass_transform
+from dataclasses import dataclass, field, fields
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar, dataclass_transform
 
 from keelfs.core.model import Mode
 
@@ -162,6 +162,11 @@ class Op:
     __slots__ = ()
     declared: ClassVar[Declaration]
 
+    def __repr__(self: Any) -> str:
+        """As that of a dataclass. Generating one for each operation would slow down the start of every mount."""
+        shown = [f"{one.name}={getattr(self, one.name)!r}" for one in fields(self) if one.repr]
+        return f"{type(self).__name__}({', '.join(shown)})"
+
 
 _T = TypeVar("_T")
 _Op = TypeVar("_Op", bound=Op)
@@ -190,14 +195,14 @@ def operation(
     sent: Sent | None,
     fallback: str = "",
 ) -> Callable[[type[_Op]], type[_Op]]:
-    """Declare an operation, and make its class a `value`. The arguments are those of Declaration."""
+    """Declare an operation, and make its class a dataclass, as `value` does. The arguments are those of Declaration."""
 
     def declare(cls: type[_Op]) -> type[_Op]:
         assert kind not in DECLARED, f"{kind} is declared twice"
         # Rules that hold for all operations, such as those of snapshots and of the changelog, find the inodes by these names.
         assert sent is None or {use.field for use in sent.uses} <= {"ino", "ino2", "parent", "parent2"}, kind
         cls.declared = Declaration(kind, rules, does, disk, despite, visible, since, volume, sent, fallback)
-        DECLARED[kind] = made = value(cls)
+        DECLARED[kind] = made = dataclass(slots=True, unsafe_hash=True, repr=False)(cls)
         return made
 
     return declare
