@@ -376,6 +376,7 @@ def _change(kind: str) -> Change:
 
 
 CHANGES: Final = {kind: _change(kind) for kind in operations.CHANGES}
+assert _BY_HAND.keys() <= CHANGES.keys(), "a row of _BY_HAND belongs to no change, so it would never run"
 _WITH_CRED: Final = frozenset(kind for kind in CHANGES if "cred" in _MESSAGES[kind].fields_by_name)
 
 

@@ -388,3 +388,4 @@ def _rule(kind: str) -> RequestRule:
 
 
 RULES: Final = {kind: _rule(kind) for kind in REQUESTS}
+assert _MORE.keys() <= RULES.keys(), "a check in _MORE belongs to no request, so it would never run"

@@ -211,6 +211,7 @@ READERS: Final[dict[str, _Read]] = {
     for kind, op in OPERATIONS.items()
     if op.declared.sent is None
 }
+assert _BY_HAND.keys() <= READERS.keys(), "a row of _BY_HAND belongs to no operation, so it would never run"
 #: Of all that it proposes.
 _WRITERS: Final[dict[str, _Write]] = {
     kind: (_BY_HAND[kind][1] if kind in _BY_HAND else None) or _copying_writer(op, _MESSAGES[kind])
