@@ -201,6 +201,13 @@ def test_a_declaration_cannot_leave_out_a_fact():
             operation(**{name: fact for name, fact in facts.items() if name != missing})
 
 
+@pytest.mark.parametrize("checked", [ops.UNCHECKED, ops.OwnerCheck(0, None), ops.OwnerCheck(None, 7, True)])
+def test_the_log_keeps_the_credentials_and_the_owner_check_of_a_service_operation(checked):
+    op, item = ops.RemoveXattr(Ino(5), b"user.a", ops.Cred(1, 2, (3, 4), True), checked), raft_pb2.Item()
+    log_format.encode_service_op(item, op)
+    assert wire.decode_change(item.client)[0] == op
+
+
 def test_every_message_has_an_operation():
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
     assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
