@@ -55,7 +55,8 @@ class Despite(enum.Flag):
 
 
 class May(enum.Enum):
-    """What a grant's users need on an inode: one of these permission bits. The inode must also be inside the grant."""
+    """What a grant's users need on an inode: any one of the value's permission bits. The inode must also be inside the
+    grant, and SEE asks for no more than that."""
 
     SEE = 0
     SEARCH = 1

@@ -148,7 +148,7 @@ def replaced(txn: ReadTxn, kind: str, message: Any) -> bytes:
         return b" ".join([b"%x" % value for bit, value in values if message.valid & bit])
     if kind == "set_flags":
         return b"%x" % inode.flags
-    if not hasattr(message, "name"):  # of an extended attribute
+    if not hasattr(message, "name"):  # no extended attribute: an operation without a case above may replace any of these
         return b"%x %x %x %x" % (inode.mode, inode.uid, inode.gid, inode.flags)
     value: bytes | None
     if message.name in (acl.ACCESS, acl.DEFAULT):

@@ -468,14 +468,15 @@ def changes_data(op: Op) -> bool:
 
 
 def _invalidation(op: type[Op]) -> _Touch | None:
-    """What other mounts must forget after an operation. None: neither they nor its author can cache its result."""
+    """Choose the function that tells other mounts what to forget after an operation. It runs only if the result has an inode.
+    None: the service's own operation changes no name, so it has a handler of its own or needs none."""
     does = op.declared.does
     if Does.REMOVE_NAME in does:
         return _renamed if Does.ADD_NAME in does else _removed
     if Does.ADD_NAME in does:
-        if hasattr(op, "files"):
+        if op is ops.CreateFiles:
             return _made_files
-        if Does.SET_ATTRIBUTES in does:
+        if Does.SET_ATTRIBUTES in does:  # the name may exist already, as that of a junction
             return _attached
         return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked
     if op.declared.sent is None:

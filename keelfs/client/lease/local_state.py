@@ -27,9 +27,7 @@ from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Inode, Settings
 from keelfs.core.operations import OPERATIONS, function
-from keelfs.core.ops import (
-    rename,
-)
+from keelfs.core.ops import rename
 from keelfs.core.space.accounts import UsageAccounting
 from keelfs.core.space.budgets import Stage
 from keelfs.core.tree import directory, inode_removal
