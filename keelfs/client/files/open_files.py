@@ -49,7 +49,6 @@ class OpenFile:
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
     refusal: Refusal | None = None  # of a flush through a handle, unless something was written afterwards
-    suspended: bool = False  # the journal is setting it aside
     _turn: asyncio.Lock | None = field(default=None, init=False)
     _merged: tuple[Attr, int, int, Attr] | None = field(default=None, init=False)
 

@@ -2,10 +2,15 @@
 
 Their written data is committed if that is still safe. Otherwise it is set aside (set_aside.py), and the file shows the volume's
 version from then on.
+
+Each file takes one of three paths: `_commit_and_open`, `_set_aside_and_open` or `_discard_and_open`. All deal with the written
+data first: the open fails if the file is gone, and the data must be safe by then.
 """
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import AsyncIterator, Awaitable
 from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
@@ -28,6 +33,7 @@ class Reopening:
         self._attrs = cache.attrs
         self._files = cache.files
         self._handles = cache.handles
+        self._suspended: set[OpenFile] = set()  # the journal is setting them aside, and then calls `resume`
 
     def session_ended(self, *, wakes: bool) -> None:
         """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
@@ -37,20 +43,22 @@ class Reopening:
         for file in self._files.values():
             file.holds, file.stale = 0, True
             file.opens += 1
-            why = ""
-            if file.dirty and file.data.written_ns:
+            is_written = file.dirty and file.data.written_ns
+            if is_written:
                 conditions[file.ino] = 0 if file in unlocked else file.data.version
-                if not wakes or file in unlocked or self.aside_files is None:
-                    why = "its lock was lost with the session" if wakes else "the session has ended"
-                    self.forsake(file)
-            self._cache.run_in_background(self._revive(file, why), f"opening inode {file.ino} again")
+            if is_written and (not wakes or file in unlocked or self.aside_files is None):
+                self.forsake(file)
+                why = "its lock was lost with the session" if wakes else "the session has ended"
+                self._start(file, self._set_aside_and_open(file, why))
+            else:
+                self._start(file, self._commit_and_open(file))
         if wakes and self.aside_files is not None:
             self.aside_files.meta.make_conditional(conditions)
 
     def rescue(self, file: OpenFile) -> None:
         """Commit data that was written before the session expired, or set it aside. Another process has woken the session."""
         file.opens += 1
-        self._cache.run_in_background(self._revive(file, ""), f"opening inode {file.ino} again")
+        self._start(file, self._commit_and_open(file))
 
     def written(self) -> list[OpenFile]:
         """The files with written data that is yet to be committed."""
@@ -61,13 +69,13 @@ class Reopening:
         file = self._files.get(ino)
         if file is not None:
             file.opens += 1
-            file.suspended = True
+            self._suspended.add(file)
             self.forsake(file, fences=True)
         return file
 
     def resume(self, file: OpenFile) -> None:
         """The file was set aside: show the volume's version of it."""
-        self._cache.run_in_background(self._revive(file, "", resumes=True), f"opening inode {file.ino} again")
+        self._start(file, self._discard_and_open(file))
 
     def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
         """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
@@ -78,45 +86,75 @@ class Reopening:
         for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
             self._io.fence(fh)
 
-    async def _revive(self, file: OpenFile, why: str, *, resumes: bool = False) -> None:
-        """Open the file at the server again, and give up one of its `opens`. `why`: if set, the reason for which its written
-        data must be set aside. `resumes`: the journal has done that already."""
+    def _start(self, file: OpenFile, path: Awaitable[None]) -> None:
+        self._cache.run_in_background(path, f"opening inode {file.ino} again")
+
+    @contextlib.asynccontextmanager
+    async def _reopening(self, file: OpenFile) -> AsyncIterator[None]:
+        """Keep writes from coming between the old data and the new attributes. Then give up one of the file's `opens`."""
         try:
-            async with file.exclusive:  # no write may come between the old data and the new attributes
-                # Deal with the written data first. The open fails if the file is gone, and the data must be safe by then.
-                if resumes or await self._rescue(file, why):
-                    # The data is in a copy now. Drop it and distrust the attributes, even if the open below fails.
-                    await self._start_over(file, file.attr)
-                    file.version, file.suspended, file.stale = 0, False, True
-                tick = self._attrs.tick
-                response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred())))
-                file.holds += 1
-                attr = self._cache.learn(response.attr, tick)
-                # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
-                # attributes, so they must be forced on the file. A suspended file waits for the replay of the journal.
-                if not file.suspended and (resumes or why or (version_of(attr) < file.version and not file.dirty)):
-                    await self._start_over(file, attr)
+            async with file.exclusive:
+                yield
         finally:
             self._io.closed(file)
 
-    async def _rescue(self, file: OpenFile, why: str) -> bool:
-        """Commit what was written before the session ended, or set it aside. Returns whether the file's data is useless now."""
+    async def _commit_and_open(self, file: OpenFile) -> None:
+        """Commit what was written before the session ended. If the server refuses it, set it aside."""
+        async with self._reopening(file):
+            if self.aside_files is not None:
+                try:
+                    if file.dirty:
+                        await self._io.store(file)
+                except FsError as error:  # the condition stays: a refused commit may still wait for the next stream
+                    self.forsake(file, fences=True)
+                    await self._set_aside(file, error.detail or str(error))
+                else:
+                    self.aside_files.meta.session.make_unconditional(file.ino)
+            attr = await self._open(file)
+            # The version goes backwards if the server never got changes that were applied here. `refresh` ignores older
+            # attributes, so they must be forced on the file.
+            if version_of(attr) < file.version and not file.dirty:
+                await self._show(file, attr)
+
+    async def _set_aside_and_open(self, file: OpenFile, why: str) -> None:
+        """Keep a copy of data that must not be committed, and show the volume's version."""
+        async with self._reopening(file):
+            await self._set_aside(file, why)
+            await self._show(file, await self._open(file))
+
+    async def _discard_and_open(self, file: OpenFile) -> None:
+        """Drop data of which the journal has made a copy, and show the volume's version."""
+        async with self._reopening(file):
+            await self._discard(file)
+            await self._show(file, await self._open(file))
+
+    async def _set_aside(self, file: OpenFile, why: str) -> None:
+        """Copy the written data and discard it, unless the journal has a part of the file and makes the copy."""
         if self.aside_files is None:
-            return False
-        try:
-            if file.dirty and not why:
-                await self._io.store(file)
-        except FsError as error:
-            why = error.detail or str(error)
-            self.forsake(file, fences=True)
-        if why and (drained := self._meta.drained()) is not None:
-            await drained  # the journal may have a part of the file, and then makes the copy
-        is_useless = bool(why) and not file.suspended
-        if is_useless and file.dirty and not file.gone:
-            await self.aside_files.keep_unsaved(file, why)
-        if not why:  # otherwise a refused commit may still wait for the next stream
-            self.aside_files.meta.session.make_unconditional(file.ino)
-        return is_useless
+            return
+        if (drained := self._meta.drained()) is not None:
+            await drained
+        if file not in self._suspended:
+            if file.dirty and not file.gone:
+                await self.aside_files.keep_unsaved(file, why)
+            await self._discard(file)
+
+    async def _discard(self, file: OpenFile) -> None:
+        """Drop the written data and distrust the attributes, even if the open then fails."""
+        await self._start_over(file, file.attr)
+        file.version, file.stale = 0, True
+        self._suspended.discard(file)
+
+    async def _open(self, file: OpenFile) -> Attr:
+        tick = self._attrs.tick
+        response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=pb.Cred())))
+        file.holds += 1
+        return self._cache.learn(response.attr, tick)
+
+    async def _show(self, file: OpenFile, attr: Attr) -> None:
+        """Show the volume's version of the file, unless it waits for the replay of the journal."""
+        if file not in self._suspended:
+            await self._start_over(file, attr)
 
     async def _start_over(self, file: OpenFile, attr: Attr) -> None:
         """Discard the file's written data, also in the kernel, and go on from these attributes."""
