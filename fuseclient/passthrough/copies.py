@@ -293,7 +293,7 @@ class Copies:
         """Start the work that a copy in use needs, or notice that it is no longer in use."""
         ino, local = copy.ino, copy.local
         if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
-            if copy.record.digest == CHANGING or self._parts.cache.files[ino].gone:
+            if copy.record.digest == CHANGING or self._parts.cache.files[ino].unlinked:
                 self.drop(copy)
             elif not copy.is_busy:
                 del self.in_use[ino]

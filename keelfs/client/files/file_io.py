@@ -53,7 +53,7 @@ from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
 from keelfs.client.session.slice_service import first_map
 from keelfs.client.session.terms import Terms
-from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
+from keelfs.objects.slices import CHUNK_BYTES
 from keelfs.protos import meta_pb2 as pb
 
 _FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
@@ -133,25 +133,17 @@ class FileIo:
         attr = self._cache.learn(response.attr, tick)
         file = self._opening(attr)
         file.holds += 1
-        file.gone = True
+        file.unlinked = True
         return attr, self._opened(file, flags, attr)
 
     async def open(self, ino: int, flags: int, caller: Caller) -> Opened:
-        attr = self._attrs.get(ino)
-        if attr is not None and not caller.enforce and flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_RDONLY:
-            version = attr.data_version
-            has_pages = self._cache.pages.get(ino) == version
-            if self._meta.is_leased(ino):
-                if has_pages:
-                    return self._open_leased(attr, flags)
-            elif self._meta.attachment.cached_opens and not self._late.removals:
-                known = self._cached.get(ino)
-                if known is None and has_pages and self._cache.kernel is not None and nlink_of(attr):
-                    return self._open_cached(attr, flags, None)
-                known = known or self._listed(attr)
-                if known is not None and known.data_version == version:
-                    return self._open_cached(attr, flags, known.first)
-        if self.terms is not None and flags & (os.O_ACCMODE | os.O_TRUNC):
+        """Open a file. A reader needs no request if the mount knows enough; every other open asks the server."""
+        attr, writes = self._attrs.get(ino), flags & (os.O_ACCMODE | os.O_TRUNC)
+        if attr is not None and not writes and not caller.enforce:
+            opened = self._open_leased(attr, flags) if self._meta.is_leased(ino) else self._open_cached(attr, flags)
+            if opened is not None:
+                return opened
+        if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
         file, attr = await self._ask_open(ino, flags, caller)
         try:
@@ -170,8 +162,10 @@ class FileIo:
         self._cached.put(attr.ino, version := data_version_of(attr), first)
         return Described(version, first)
 
-    def _open_leased(self, attr: Attr, flags: int) -> Opened:
-        """Open without a request: no other mount can have changed the file, and the kernel may still have its pages."""
+    def _open_leased(self, attr: Attr, flags: int) -> Opened | None:
+        """Open without a request: no other mount can have changed the file. None: the kernel lacks its pages."""
+        if self._cache.pages.get(attr.ino) != attr.data_version:
+            return None
         file = self._opening(attr)
         file.refresh(attr)
         if not file.holds:
@@ -179,8 +173,19 @@ class FileIo:
             file.holds = 1
         return self._opened(file, flags, attr)
 
-    def _open_cached(self, attr: Attr, flags: int, first: ChunkMap | None) -> Opened:
-        """Open without waiting for the server, which is told in the background if the file stays open."""
+    def _open_cached(self, attr: Attr, flags: int) -> Opened | None:
+        """Open without waiting for the server, which is told in the background if the file stays open. None: that is not
+        allowed now, or neither the kernel has the file's pages nor the mount its map."""
+        if not self._meta.attachment.cached_opens or self._late.removals:
+            return None
+        ino, version, cache = attr.ino, attr.data_version, self._cache
+        known = self._cached.get(ino)
+        if known is None and cache.pages.get(ino) == version and cache.kernel is not None and nlink_of(attr):
+            first = None
+        elif (known := known or self._listed(attr)) is not None and known.data_version == version:
+            first = known.first
+        else:
+            return None
         file = self._opening(attr)
         file.refresh(attr)
         if file.attr is attr:
@@ -243,7 +248,7 @@ class FileIo:
     def _is_doubtful(self, ino: int, caller: Caller) -> bool:
         """Whether the process may have found the removed file by a name that the kernel has cached."""
         file, asking = self._files.get(ino), (ino, caller.pid)
-        if caller is _SYSTEM or (file is not None and file.gone) or self._doubted.get(asking):
+        if caller is _SYSTEM or (file is not None and file.unlinked) or self._doubted.get(asking):
             return False
         if self._cache.repeated_lookups.has_found(ino, caller.pid):
             return False  # found by a repeated lookup, which the kernel does only once
@@ -262,7 +267,7 @@ class FileIo:
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino, version = file.ino, attr.data_version
         # Another open may have been told to drop the old pages. Only a READ proves that the kernel has done so.
-        keep = self._cache.pages.get(ino) == version and (file.opens == 1 or file.paged)
+        keep = self._cache.pages.get(ino) == version and (file.opens == 1 or file.has_pages)
         if not keep:
             self._cache.pages.put(ino, version)
         if not flags & os.O_ACCMODE and self._cache.kernel is not None:
@@ -274,8 +279,8 @@ class FileIo:
             if keep and size_of(attr):
                 times.note_unasked(ino)
             else:
-                file.unread = True
-        file.paged |= keep and flags & os.O_ACCMODE != os.O_WRONLY
+                file.atime_due = True
+        file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
         return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
 
     def release(self, ino: int, fh: int) -> None:
@@ -299,7 +304,7 @@ class FileIo:
     def _after_writers(self, file: OpenFile) -> None:
         if file.opens > file.readers:  # a writer, or a call that is using the file, will come here again
             return
-        if file.busy or (file.dirty and not file.gone):
+        if file.busy or (file.dirty and not file.unlinked):
             self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
         elif not file.opens:
             self._drop(file)
@@ -361,7 +366,7 @@ class FileIo:
     def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
         """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
         file = self._opening(attr)
-        file.holds, file.paged, file.gone = 1, True, not is_named(attr)
+        file.holds, file.has_pages, file.unlinked = 1, True, not is_named(attr)
         file.refresh(attr)
         for fh in handles:
             file.opens += 1
@@ -385,17 +390,17 @@ class FileIo:
     def read_unseen(self, ino: int) -> None:
         """The kernel will send no READ for an open file, so the open counts for the access time."""
         file = self._files[ino]
-        if file.unread:
-            file.unread = False
+        if file.atime_due:
+            file.atime_due = False
             self._times.note_unasked(ino)
 
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         file = self._files.get(ino)
         if file is None or file.stale:
             return self._read(ino, fh, offset, size)
-        if file.unread:
+        if file.atime_due:
             self._first_read(file)
-        file.paged = True
+        file.has_pages = True
         # Most small files get this one read. Setting up their `data` would take longer than the read itself.
         if not offset and file.used is None and file.first_map is not None and size >= (whole := size_of(file.attr)):
             contents = file.path.cached_contents(file.first_map, whole)
@@ -404,14 +409,14 @@ class FileIo:
         return file.data.read(offset, size)
 
     def _first_read(self, file: OpenFile) -> None:
-        file.unread = False
+        file.atime_due = False
         self._times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         file = await self._current(ino, fh)
-        if file.unread:
+        if file.atime_due:
             self._first_read(file)
-        file.paged = True
+        file.has_pages = True
         return await result_of(file.data.read(offset, size))
 
     async def _current(self, ino: int, fh: int) -> OpenFile:
@@ -445,7 +450,7 @@ class FileIo:
                 # Something has to follow it: a flush, or a drop of the kernel's pages. A fenced handle has `sync`, too.
                 or handle.sync
                 or self.sync
-                or (handle.only_appends and file.paged)
+                or (handle.only_appends and file.has_pages)
                 # It has to wait: for a truncation, the file's new size, or a flush that separates appends from other writes.
                 or file.busy
                 or (file.stale and self._can_refresh(handle))
@@ -521,7 +526,7 @@ class FileIo:
 
     async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
         file, ino = handle.file, handle.file.ino
-        if handle.only_appends and file.paged:
+        if handle.only_appends and file.has_pages:
             await self._drop_pages(file)
         if handle.sync or self.sync:
             await self._flush(file, handle)
@@ -535,7 +540,7 @@ class FileIo:
     async def _drop_pages(self, file: OpenFile) -> None:
         """The kernel raises the size as soon as a direct append is answered. The old last page ends in zeros, and a reader
         would get these for the appended data. A direct write holds no page, so it can wait for the drop."""
-        file.paged = False
+        file.has_pages = False
         kernel = self._cache.kernel
         if kernel is not None:
             kernel.invalidate_inode(file.ino, data=True)
@@ -550,7 +555,7 @@ class FileIo:
         if not handle.writable:
             return None
         file = handle.file
-        if handle.losses == file.losses and (not file.dirty or file.gone):
+        if handle.losses == file.losses and (not file.dirty or file.unlinked):
             return self._closing(file, handle)
         return self._publish_closed(file, handle)
 
@@ -563,7 +568,7 @@ class FileIo:
         """What a close waits for when the data is committed."""
         if self._meta.is_leased(file.ino):
             self._idle.flush(file.ino)  # now it still joins the file's batch
-        drained = None if file.gone else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
+        drained = None if file.unlinked else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
         return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
 
     async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:

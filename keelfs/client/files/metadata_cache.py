@@ -167,7 +167,7 @@ class MetadataCache:
             self.xattrs.drop(ino)
             self.pages.drop(ino)
         if file is not None:
-            file.gone = not is_named(attr)
+            file.unlinked = not is_named(attr)
         return ino
 
     # notifications

@@ -178,7 +178,7 @@ class Namespace:
         attr, _ = await self.make(pb.Request(link=made), parent, name)
         file = self._files.get(ino)
         if file is not None:
-            file.gone = False
+            file.unlinked = False
         return self._cache.local(attr)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:

@@ -31,21 +31,33 @@ _FLAG_BITS: Final = 8
 
 @dataclass(slots=True, eq=False)
 class OpenFile:
+    """What a mount knows about an open inode. Its life has three stages, which the counts tell apart:
+
+        in use      opens > readers              a writer or a call may add data
+        storing     opens == readers, storing    the writers have left, and tasks store their data
+        read-only   opens == readers             it is dropped when the last reader leaves
+
+    The other fields are independent of the stage and of each other."""
+
     ino: int
     path: DataPath
     attr: Attr  # the last ones passed to `refresh`
     version: int  # of the newest attributes, also those of commits
     used: FileData | None = None  # `data`, once it exists
     first_map: ChunkMap | None = None  # at `attr`, from the open cache; for `data` to start with
+    # who uses it
     opens: int = 0  # handles, and calls that are about to create one
     readers: int = 0  # those of `opens` that are handles through which no program can write
     storing: int = 0  # tasks that store the data of writers who have left
     holds: int = 0  # references that keep the inode open at the server (MetaApi.hold)
+    # the inode at the server
     stale: bool = False  # another client changed the file: fetch its attributes before using it
-    paged: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
+    unlinked: bool = False  # no name is left: dirty data need not be stored at the last close
     fixed: int = 0  # its immutable and append-only flags
-    unread: bool = False  # the next read counts for the access time
-    gone: bool = False  # no name is left: dirty data need not be stored at the last close
+    # reading
+    has_pages: bool = False  # the kernel may have filled or kept pages for a reader since the last direct append
+    atime_due: bool = False  # the next read counts for the access time
+    # writing
     killing: bool = False  # a write that clears setuid and setgid is not committed yet
     losses: int = 0  # how often writes could not be stored
     refusal: Refusal | None = None  # of a flush through a handle, unless something was written afterwards

@@ -62,7 +62,7 @@ class Reopening:
 
     def written(self) -> list[OpenFile]:
         """The files with written data that is yet to be committed."""
-        return [file for file in self._files.values() if file.dirty and not file.gone]
+        return [file for file in self._files.values() if file.dirty and not file.unlinked]
 
     def suspend(self, ino: int) -> OpenFile | None:
         """If the file is open, keep its written data from being committed or discarded until `resume`."""
@@ -135,7 +135,7 @@ class Reopening:
         if (drained := self._meta.drained()) is not None:
             await drained
         if file not in self._suspended:
-            if file.dirty and not file.gone:
+            if file.dirty and not file.unlinked:
                 await self.aside_files.keep_unsaved(file, why)
             await self._discard(file)
 
