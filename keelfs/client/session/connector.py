@@ -163,32 +163,47 @@ class Connector:
                 self._receiver.stop(StreamEnded(StreamEnd.MOVING, f"it moves to {node}", hint=node))
 
     async def _redial(self, ended: StreamEnded, last: ClientStream) -> ClientStream:
-        """Open another stream, however long it takes. Raises ClientError if that is impossible."""
-        is_planned = last.stays or ended.end is StreamEnd.MOVING
-        if not is_planned:
-            await last.close()
+        """Open another stream, however long it takes. Raises ClientError if that is impossible. The first row applies:
+
+        why the stream has ended                       its connection   the node that is tried first
+        the node waits for another attach              is used again    the same
+        the client moves                               is left          the better one
+        the node has said why, and any node may serve  is closed        the same
+        another node is known to serve                 is closed        that one
+        anything else                                  is closed        the next one; this one comes last
+        """
+        dialer = self._dialer
+        if last.stays:
+            self._stream_ended(ended, is_planned=True)
+            return await self._search_again(dialer.current, last)
+        if ended.end is StreamEnd.MOVING:
+            self._stream_ended(ended, is_planned=True)
+            await last.leave()
+            return await self._search_again(ended.hint)
+        await last.close()
+        self._stream_ended(ended, is_planned=False)
+        if ended.verdict and dialer.placement.spreads:
+            return await self._search_again(dialer.current)
+        if ended.hint is not None:
+            return await self._search_again(ended.hint)
+        dialer.lost()
+        return await self._search_again(None)
+
+    def _stream_ended(self, ended: StreamEnded, *, is_planned: bool) -> None:
+        """Give up what depended on the stream, and tell the listeners. Raises ClientError if the session was taken over."""
         if ended.end is StreamEnd.TAKEN_OVER:
             raise ClientError("Another process has taken over this session.")
         self._receiver.drop_lease()
         self._session.give_up(ended.request, FsError(errno.EIO, str(ended)))
         if ended.end is StreamEnd.SESSION_OVER:
             self._become_dormant(str(ended))
-        elif is_planned:
+            return
+        if is_planned:
             _log.info("the session gets a new stream", url=str(self._url), why=str(ended))
             self._backoff.reset()
-            self._events.reset.emit(LOST)
         else:
             _log.warning("the connection to the metadata service is lost", url=str(self._url), why=str(ended))
-            self._events.reset.emit(LOST)
-        if last.stays:
-            return await self._search_again(self._dialer.current, last)
-        if is_planned:
-            await last.leave()
-        if ended.verdict and self._dialer.placement.spreads:  # the node works, and need not lead
-            return await self._search_again(self._dialer.current)
-        if ended.hint is None:
-            self._dialer.lost()
-        return await self._search_again(ended.hint)
+        self._events.reset.emit(LOST)
 
     async def _fail_over(self, found: Found, last: ClientStream) -> ClientStream:
         """Continue with another node, which leads while the one in use does not answer."""
