@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import errno
 import functools
 import io
@@ -88,6 +89,18 @@ _DROP_NAMES_AT_EINTR: Final = frozenset({Opcode.LOOKUP, Opcode.UNLINK, Opcode.RM
 _SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
 
 
+class Attempt(enum.Enum):
+    """A request is repeated if a change makes its result outdated while it waits. That happens once, or a file that changes
+    all the time would starve it."""
+
+    FIRST = enum.auto()
+    OUTDATED = enum.auto()  # a read whose pages a drop has skipped: it will be repeated
+    REPEATED = enum.auto()
+
+
+_OUTDATED: Final = Attempt.OUTDATED  # the lookup in the class is slow
+
+
 class Pending(NamedTuple):
     """A request whose result is awaited."""
 
@@ -99,6 +112,7 @@ class Pending(NamedTuple):
     port: Port
     tick: int  # of the notifier's `invalidated`, when the wait began
     omitted_tick: int  # of its omitted invalidations
+    attempt: Attempt = Attempt.FIRST
 
 
 class _AtOnce(list[Buffer]):
@@ -147,8 +161,6 @@ class KernelDriver:
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
-        self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
-        self._asked_again: set[int] = set()  # requests for attributes that a change has overtaken
         self._notifier.blockers = self._blockers
         self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
@@ -361,13 +373,6 @@ class KernelDriver:
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
         pending = self._pending.pop(unique, None)
-        if unique in self._to_repeat:
-            self._to_repeat.remove(unique)
-            if pending is not None and not future.cancelled() and future.exception() is None:
-                _, route, ino, request, caller, port, *_ = pending
-                again = functools.partial(port.operations.io.read, ino, request.fh, request.offset, request.size)
-                self._answer_later(unique, route, ino, request, caller, _awaited(again), port.doubtful())
-                return
         if pending is not None:
             self._complete(unique, pending)
             return
@@ -387,14 +392,18 @@ class KernelDriver:
         unseen.ended(port, route.opcode, ino, request)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, caller, port, tick, omitted_tick = pending
+        future, route, ino, request, caller, port, tick, omitted_tick, attempt = pending
         meter, value = self._meter, None
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
-            if omitted_tick != self._invalid.omitted.tick and self._asks_again(unique, pending, value):
+            if attempt is _OUTDATED or (omitted_tick != self._invalid.omitted.tick and self._must_repeat(pending, value)):
+                again = functools.partial(route.call, self._port, ino, request, caller)
+                self._answer_later(unique, route, ino, request, caller, _awaited(again))
+                self._mark(unique, Attempt.REPEATED)
                 return
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, caller, value):
+                self._mark(unique, attempt)
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
@@ -408,23 +417,20 @@ class KernelDriver:
             self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, caller, error)
-        self._asked_again.discard(unique)
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _asks_again(self, unique: int, pending: Pending, value: Any) -> bool:
-        """Repeat a request if its attributes may be older than an omitted invalidation (invalid_inodes.py), or else send that
-        invalidation now. Returns whether the request is repeated.
+    def _mark(self, unique: int, attempt: Attempt) -> None:
+        self._pending[unique] = self._pending[unique]._replace(attempt=attempt)
 
-        That happens once, or a file that changes all the time would starve it. Only the first call for a set-id file makes the
-        check of programs.py, so that call is not repeated."""
-        _, route, ino, request, caller, _, _, tick = pending
-        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, tick)]
+    def _must_repeat(self, pending: Pending, value: Any) -> bool:
+        """Whether to repeat a request because its attributes may be older than an omitted invalidation (invalid_inodes.py).
+        If it cannot be repeated, this sends that invalidation now. Only the first call for a set-id file makes the check of
+        programs.py, so that call cannot."""
+        route = pending.route
+        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, pending.omitted_tick)]
         may_repeat = route.opcode in _REPEATABLE and not (route.opcode == Opcode.GETATTR and replies.is_set_id(value))
-        if outdated and may_repeat and unique not in self._asked_again:
-            self._asked_again.add(unique)
-            again = functools.partial(route.call, self._port, ino, request, caller)
-            self._answer_later(unique, route, ino, request, caller, _awaited(again))
+        if outdated and may_repeat and pending.attempt is Attempt.FIRST:
             return True
         for one in outdated:
             self._notifier.void_answers(one)
@@ -453,12 +459,17 @@ class KernelDriver:
         return any(self._notifier.invalidated.hit(ino, tick) for ino in _described(route, value))
 
     def _blockers(self, ino: int) -> Blockers:
-        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated. A read that is
-        being repeated is left out, or a file that changes all the time would starve it."""
+        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated, and leaves out
+        those that are being repeated."""
         reads, truncating = [], False
-        for unique, (_, route, file, request, _, port, *_) in self._pending.items():
-            if file == ino and route.opcode == Opcode.READ and port is self._port and not request.flags & os.O_DIRECT:
-                self._to_repeat.add(unique)
+        for unique, (_, route, file, request, *_, attempt) in self._pending.items():
+            if (
+                file == ino
+                and route.opcode == Opcode.READ
+                and attempt is not Attempt.REPEATED
+                and not request.flags & os.O_DIRECT
+            ):
+                self._mark(unique, Attempt.OUTDATED)
                 reads.append((request.offset, request.size))
             elif file == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
                 truncating = True
@@ -600,7 +611,6 @@ class KernelDriver:
 
     def _leave(self, unique: int, code: int) -> None:
         self._left[unique] = self._pending.pop(unique)
-        self._asked_again.discard(unique)
         self._interrupted += 1
         self._send_error(unique, code)
         if self._meter is not None:

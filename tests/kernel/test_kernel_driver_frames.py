@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from toy_filesystem import ROOT, ToyFilesystem
 
 from keelfs.base.errors import ClientError, FsError
+from keelfs.base.tasks import result_of
 from keelfs.client.files import permission
 from keelfs.client.operations import FATTR_SIZE, Caller, Opened
 from keelfs.fuseclient.kernel import callers, protocol, unseen
@@ -342,6 +343,25 @@ async def test_a_write_makes_the_driver_distrust_the_new_end_in_a_waiting_read(k
     assert (await kernel.ask(*other))[0] == 0
     found.set_result([b"the end"])
     assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[1:] == (-errno.EINTR if is_written else 0, unique)
+
+
+@pytest.mark.parametrize("opcode", [Opcode.READ, Opcode.GETATTR])
+async def test_a_request_that_changes_overtake_is_repeated_once(kernel: FakeKernel, opcode: Opcode) -> None:
+    notifier, is_read = kernel.driver._notifier, opcode == Opcode.READ  # noqa: SLF001
+    result = [b"data"] if is_read else await result_of(kernel.toy.getattr(ROOT, None))
+    calls = Mock(side_effect=(answers := [asyncio.get_running_loop().create_future() for _ in range(2)]))
+    setattr(kernel.toy, "read" if is_read else "getattr", calls)
+    unique = await kernel.tell(opcode, 1, struct.pack("<QQIIQII", 1, 0, 4, 0, 0, 0, 0) if is_read else bytes(16))
+    for count, answer in enumerate(answers, 1):
+        await until(lambda: calls.call_count == count)  # noqa: B023
+        if is_read:
+            assert list(notifier.blockers(ROOT).reads) == ([(0, 4)] if count == 1 else [])
+        else:
+            notifier.invalid.omitted.mark(ROOT)
+        answer.set_result(result)
+    if not is_read:
+        assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[2] == 0, "the omitted invalidation comes first"
+    assert protocol.OUT_HEADER.unpack_from(await kernel.reply())[1:] == (0, unique)
 
 
 async def test_what_keeps_the_data_of_a_write_cannot_read_the_next_request(kernel: FakeKernel) -> None:
