@@ -1,6 +1,7 @@
 """The Operations of a tree of volumes: each call goes to the file system that has its inode.
 
-Until a lookup or a listing shows a junction, only these two calls pass through here. All others go straight to the top volume.
+A tree is in one of two states. Until a lookup or a listing shows a junction, `_Direct` watches these two calls, and all others
+go straight to the top volume. From then on, `_Routed` takes every call.
 
 For a kernel, the lookup of a junction returns attributes with the flag JUNCTION. Drivers do not let it cache those, so it asks
 for the real ones before it checks a permission. Without a kernel, the lookup itself waits for them.
@@ -14,8 +15,7 @@ import errno
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
@@ -23,17 +23,23 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
 from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume, VolumeClient, VolumeKernel
-from keelfs.client.operations import PART_OF, Caller, DirItem, KernelCache, Opened, Operations
+from keelfs.client.operations import (
+    PART_OF,
+    AttrChanges,
+    AttributeOperations,
+    Caller,
+    DirItem,
+    IoOperations,
+    KernelCache,
+    ListingOperations,
+    LockOperations,
+    NameOperations,
+    Opened,
+    Operations,
+)
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.core.inode.junctions import ROOT, TARGET
 from keelfs.core.snapshots.namespace import is_live
-
-if TYPE_CHECKING:
-    from keelfs.client.files.attributes import Attributes
-    from keelfs.client.files.file_io import FileIo
-    from keelfs.client.files.listings import Listings
-    from keelfs.client.files.locks import Locks
-    from keelfs.client.files.namespace import Namespace
 
 #: Turns the result of a volume's call into the caller's.
 _Show = Callable[[Volume, Any], Any]
@@ -56,14 +62,45 @@ def _unchanged(volume: Volume, result: Any) -> Any:
     return result
 
 
-class Junctions:
-    """Implements Operations. `start`: see AttachedVolumes. The five parts have only the calls of _PARTS."""
+class _Names(NameOperations, Protocol):
+    """This and the next three are for programs without a kernel, which make further calls and need some to be coroutines."""
 
-    names: Namespace
-    attributes: Attributes
-    io: FileIo
-    locks: Locks
-    listings: Listings
+    async def mkdir(self, parent: int, name: bytes, mode: int, umask: int, caller: Caller) -> Attr: ...
+    async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller) -> Attr: ...
+    async def link(self, ino: int, parent: int, name: bytes, caller: Caller) -> Attr: ...
+    async def unlink(self, parent: int, name: bytes, caller: Caller) -> None: ...
+    async def rmdir(self, parent: int, name: bytes, caller: Caller) -> None: ...
+    async def rename(self, parent: int, name: bytes, parent2: int, name2: bytes, flags: int, caller: Caller) -> None: ...
+    async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None: ...
+    async def link_over(self, ino: int, parent: int, name: bytes, caller: Caller) -> None: ...
+    async def rmdir_marked(self, parent: int, name: bytes, mark: bytes, value: bytes, caller: Caller) -> None: ...
+
+
+class _Attributes(AttributeOperations, Protocol):
+    async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr: ...
+    async def setxattr(
+        self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = ...
+    ) -> None: ...
+    async def removexattr(self, ino: int, name: bytes, caller: Caller) -> None: ...
+
+
+class _Io(IoOperations, Protocol):
+    async def open(self, ino: int, flags: int, caller: Caller) -> Opened: ...
+    async def open_own(self, ino: int, flags: int = ...) -> int: ...
+
+
+class _Listings(ListingOperations, Protocol):
+    async def by_name(self, ino: int, start: bytes, limit: int) -> tuple[list[DirItem], bytes | None]: ...
+
+
+class Junctions:
+    """Implements Operations. `start`: see AttachedVolumes."""
+
+    names: _Names
+    attributes: _Attributes
+    io: _Io
+    locks: LockOperations
+    listings: _Listings
 
     def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
         first = top.operations
@@ -72,53 +109,148 @@ class Junctions:
         self.entry_ttl_s, self.attr_ttl_s = first.entry_ttl_s, first.attr_ttl_s
         self.check_lease = first.check_lease
         self._top = top
-        self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        self._routed = _Routed(self, top)
         self.wrap(lambda operations: operations)
 
     def wrap(self, wrapper: Callable[[Operations], Operations]) -> None:
         """Send the top volume's calls to a wrapper of its operations. Call this before the first one."""
-        first = self._top.operations = wrapper(self._top.operations)
-        self._first_lookup, self._first_readdir = first.names.lookup, first.listings.readdir
-        calls = {name: getattr(getattr(first if name in PART_OF else self._top.files, _PARTS[name]), name) for name in _PARTS}
-        self._use(calls | {"lookup": self._top_lookup, "readdir": self._top_readdir})
-        self._is_routing = False
+        self._top.operations = wrapper(self._top.operations)
+        self.is_routing = False
+        self._enter(_Direct(self._top, self._routed, self.volumes.top))
         if self.volumes.has_met_junctions:
-            self._start_routing()
+            self.start_routing()
 
-    def _use(self, calls: dict[str, Any]) -> None:
-        parts: Any = SimpleNamespace(**calls)
-        self.names = self.attributes = self.io = self.locks = self.listings = parts
+    def start_routing(self) -> None:
+        self.is_routing = True
+        self._enter(self._routed)
 
-    def _start_routing(self) -> None:
-        if self._is_routing:
+    def _enter(self, state: Any) -> None:
+        """Let one object stand for all five parts. It has the calls of _PARTS."""
+        self.names = self.attributes = self.io = self.locks = self.listings = state
+
+    @contextlib.asynccontextmanager
+    async def using(self, ino: int) -> AsyncIterator[tuple[VolumeClient, int]]:
+        """The client of an inode's volume, which stays open meanwhile, and the inode's number there. Raises FsError."""
+        volume, client, ino = await self.volumes.reach(ino)
+        volume.calls += 1
+        try:
+            yield client, ino
+        finally:
+            volume.calls -= 1
+
+    def client_at(self, ino: int) -> VolumeClient:
+        """The client of an inode that is open, or was just looked up. Otherwise it may be the top's."""
+        found = self.volumes.find(ino) if self.is_routing else None
+        return self._top if found is None else found[1]
+
+    def recall(self, ino: int, volume: str) -> None:
+        """Learn of an inode that was found in another way, such as before a fork."""
+        if (home := self.volumes.named(volume)) is not self.volumes.top:
+            self.volumes.homes.add(ino, home)
+            self.start_routing()
+
+    # the rest of Operations
+
+    def attach_kernel(self, cache: KernelCache) -> None:
+        self.volumes.kernel = cache
+        self._top.operations.attach_kernel(VolumeKernel(self.volumes, cache, self.volumes.top))
+
+    def is_cut_off(self) -> bool:
+        return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self.volumes.clients())
+
+    def looks_again(self, pid: int) -> None:
+        for client in self.volumes.clients():
+            client.operations.looks_again(pid)
+
+    def forget(self, inodes: Sequence[int]) -> None:
+        if not self.is_routing:
+            self._top.operations.forget(inodes)
             return
-        shows: dict[str, _Show] = dict.fromkeys(("mkdir", "mknod", "symlink", "getattr", "setattr"), self._show_attr)
-        shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
-        calls: dict[str, Any] = {name: partial(self._call, name, shows.get(name, _unchanged)) for name in _PARTS}
-        calls |= {name: partial(self._call_for_two, name) for name in _SECOND}
-        calls |= {name: partial(self._remove, name) for name in ("unlink", "rmdir")}
-        own = ("lookup", "getxattr", "release", "opendir", "readdir", "releasedir")
-        self._use(calls | {name: getattr(self, f"_{name}") for name in own})
-        self._is_routing = True
+        for ino in inodes:
+            if (client := self.volumes.homes.of(ino).client) is not None:
+                client.operations.forget((ino,))
 
-    # before the first junction
+    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
+        return result_of(self._routed.call("written_before", _unchanged, ino, fh, offset, count))
 
-    def _top_lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
-        found = self._first_lookup(parent, name, caller)
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
+        return self._routed.call("fsync", _unchanged, ino, fh, datasync)
+
+    def fsyncdir(self, ino: int, fh: int) -> Any:
+        """It covers the volumes below the directory too: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not
+        send, and any directory can be the mount point of a bind mount."""
+        if self.is_routing and ino == self.root:
+            return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
+        if self.is_routing and (unsaved := self.volumes.unsaved() - {self.volumes.top}):
+            return self._sync_below(ino, fh, unsaved)
+        return self._routed.call_on_directory("fsyncdir", _unchanged, ino, fh)
+
+    async def _sync_below(self, ino: int, fh: int, unsaved: set[Volume]) -> None:
+        home = (await self.volumes.reach(ino))[0]
+        top = self.root if home is self.volumes.top else home.shown(home.root)
+
+        async def sync(volume: Volume) -> None:
+            entrances = [one.junction for one in volume.way_up() if one.junction is not None and one.junction.above is home]
+            if entrances and ino in await self._routed.way_up(entrances[0].attr.ino, top):
+                client = await self.volumes.client_of(volume)
+                await result_of(client.operations.fsyncdir(client.files.root, fh))
+
+        own = result_of(self._routed.call_on_directory("fsyncdir", _unchanged, ino, fh))
+        for outcome in await asyncio.gather(own, *map(sync, unsaved), return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+
+    async def syncfs(self) -> None:
+        if self.is_routing:
+            await self.volumes.sync(lambda client: client.operations.syncfs())
+        else:
+            await result_of(self._top.operations.syncfs())
+
+
+class _Direct:
+    """The calls of a tree that has met no junction. Those that are not defined here are the top volume's own."""
+
+    def __init__(self, client: VolumeClient, routed: _Routed, top: Volume) -> None:
+        first = client.operations
+        for name, part in _PARTS.items():
+            if not hasattr(self, name):
+                setattr(self, name, getattr(getattr(first if name in PART_OF else client.files, part), name))
+        self._lookup, self._readdir = first.names.lookup, first.listings.readdir
+        self._routed = routed
+        self._top = top
+
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
+        found = self._lookup(parent, name, caller)
         if found is None or (type(found) is Attr and not found.inode_flags & JUNCTION):
             return found
-        return self._looked_up(found, self.volumes.top)
+        return self._routed.looked_up(found, self._top)
 
-    def _top_readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        found = self._first_readdir(ino, fh, cookie, plus=plus)
-        return self._show_items(self.volumes.top, found) if isinstance(found, Sequence) else self._listed(found)
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
+        found = self._readdir(ino, fh, cookie, plus=plus)
+        return self._routed.show_items(self._top, found) if isinstance(found, Sequence) else self._listed(found)
 
     async def _listed(self, found: Awaitable[Sequence[DirItem]]) -> Sequence[DirItem]:
-        return self._show_items(self.volumes.top, await found)
+        return self._routed.show_items(self._top, await found)
 
-    # routing
 
-    def _call(self, name: str, show: _Show, ino: int, *arguments: Any, **options: Any) -> Any:
+class _Routed:
+    """The calls of a tree with junctions. Those that are not defined here go to the volume of their first inode."""
+
+    def __init__(self, tree: Junctions, top: VolumeClient) -> None:
+        self.volumes = tree.volumes
+        self._tree = tree
+        self._top = top
+        self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        shows: dict[str, _Show] = dict.fromkeys(("mkdir", "mknod", "symlink", "getattr", "setattr"), self._show_attr)
+        shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
+        calls: dict[str, Any] = {name: partial(self.call, name, shows.get(name, _unchanged)) for name in _PARTS}
+        calls |= {name: partial(self._call_for_two, name) for name in _SECOND}
+        calls |= {name: partial(self._remove, name) for name in ("unlink", "rmdir")}
+        for name, call in calls.items():
+            if not hasattr(self, name):
+                setattr(self, name, call)
+
+    def call(self, name: str, show: _Show, ino: int, *arguments: Any, **options: Any) -> Any:
         found = self.volumes.find(ino)
         if found is not None:
             return self._call_at(found, name, show, *arguments, **options)
@@ -155,52 +287,31 @@ class Junctions:
             raise FsError(errno.EXDEV, f"the two places are in the volumes {first[0].name!r} and {other.name!r}")
         return await result_of(self._call_at(first, name, _unchanged, *rest))
 
-    @contextlib.asynccontextmanager
-    async def using(self, ino: int) -> AsyncIterator[tuple[VolumeClient, int]]:
-        """The client of an inode's volume, which stays open meanwhile, and the inode's number there. Raises FsError."""
-        volume, client, ino = await self.volumes.reach(ino)
-        volume.calls += 1
-        try:
-            yield client, ino
-        finally:
-            volume.calls -= 1
-
-    def client_at(self, ino: int) -> VolumeClient:
-        """The client of an inode that is open, or was just looked up. Otherwise it may be the top's."""
-        found = self.volumes.find(ino) if self._is_routing else None
-        return self._top if found is None else found[1]
-
-    def recall(self, ino: int, volume: str) -> None:
-        """Learn of an inode that was found in another way, such as before a fork."""
-        if (home := self.volumes.named(volume)) is not self.volumes.top:
-            self.volumes.homes.add(ino, home)
-            self._start_routing()
-
     # calls that need more
 
-    def _lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
+    def lookup(self, parent: int, name: bytes, caller: Caller) -> Any:
         if name == b".." and (junction := self.volumes.junctions.get(parent)) is not None:
             return self._parent(junction)
-        found = self._call("lookup", self._show_entry, parent, name, caller)
-        return found if found is None or self.volumes.kernel is not None else self._looked_up(found)
+        found = self.call("lookup", self._show_entry, parent, name, caller)
+        return found if found is None or self.volumes.kernel is not None else self.looked_up(found)
 
     async def _parent(self, junction: Junction) -> Attr:
         await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
-        return await result_of(self.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
+        return await result_of(self._tree.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
 
-    async def _looked_up(self, answer: Attr | Awaitable[Attr | None], volume: Volume | None = None) -> Attr | None:
+    async def looked_up(self, answer: Attr | Awaitable[Attr | None], volume: Volume | None = None) -> Attr | None:
         """`volume`: whose answer it is, unless `_show_entry` has seen it."""
         found = answer if isinstance(answer, Attr) else await answer
         if found is None:
             return None
         found = found if volume is None else self._show_entry(volume, found)
         if self.volumes.kernel is None and found.ino in self.volumes.junctions:
-            return await result_of(self.attributes.getattr(found.ino, None))
+            return await result_of(self._tree.attributes.getattr(found.ino, None))
         return found
 
     def _remove(self, call: str, parent: int, name: bytes, caller: Caller) -> Any:
         if not self.volumes.moves:
-            return self._call(call, _unchanged, parent, name, caller)
+            return self.call(call, _unchanged, parent, name, caller)
         return self._remove_after_copy(call, parent, name, caller)
 
     async def _remove_after_copy(self, call: str, parent: int, name: bytes, caller: Caller) -> None:
@@ -208,23 +319,23 @@ class Junctions:
         crash could lose both. It fails if the volume of the copy has refused a change."""
         volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
         if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
-            for target in unsaved & {*map(volumes.moves.get, (ino, *await self._way_up(parent, self.root)))}:
+            for target in unsaved & {*map(volumes.moves.get, (ino, *await self.way_up(parent, self._tree.root)))}:
                 meta = (await volumes.client_of(target)).meta
                 await result_of(meta.drained())
                 if meta.router is not None and meta.router.has_loss():
                     why = f"its copy in volume {target.name!r} may have been set aside; see the log, then sync the mount point"
                     _log.error(f"a moved file is not removed: {why}")
                     raise FsError(errno.EIO, why)
-        await result_of(self._call(call, _unchanged, parent, name, caller))
+        await result_of(self.call(call, _unchanged, parent, name, caller))
         if ino in volumes.moves:
             volumes.set_move(ino, None)
 
     async def _ino_of(self, parent: int, name: bytes, caller: Caller) -> int:
         """0 if the name does not exist."""
-        found: Attr | None = await result_of(self._call("lookup", self._show_entry, parent, name, caller))
+        found: Attr | None = await result_of(self.call("lookup", self._show_entry, parent, name, caller))
         return 0 if found is None else found.ino
 
-    async def _way_up(self, ino: int, top: int) -> list[int]:
+    async def way_up(self, ino: int, top: int) -> list[int]:
         """A directory, and those above it up to `top`."""
         found: dict[int, None] = {}
         while ino and ino not in found and top not in found:
@@ -233,16 +344,16 @@ class Junctions:
                 await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
                 ino = junction.above.shown(parent_of(junction.attr))
             elif ino != top:
-                ino = self.volumes.homes.of(ino).shown(parent_of(await result_of(self.attributes.getattr(ino, None))))
+                ino = self.volumes.homes.of(ino).shown(parent_of(await result_of(self._tree.attributes.getattr(ino, None))))
         return list(found)
 
-    def _getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
+    def getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
         """Commands ask for these two, to find the volume of a path (config/target.py)."""
         if name == TARGET and (junction := self.volumes.junctions.get(ino)) is not None:
             return self._target(junction)
         if name == ROOT:
             return self._root(ino)
-        return self._call("getxattr", _unchanged, ino, name, caller)
+        return self.call("getxattr", _unchanged, ino, name, caller)
 
     async def _root(self, ino: int) -> bytes:
         if (volume := (await self.volumes.reach(ino))[0]) is self.volumes.top:
@@ -256,13 +367,13 @@ class Junctions:
             raise FsError(errno.ENODATA)
         return target.encode()
 
-    def _release(self, ino: int, fh: int) -> None:
+    def release(self, ino: int, fh: int) -> None:
         if (volume := self.volumes.homes.of(ino)).client is None:
             self.volumes.log.released(volume, ino, fh)
         else:
             volume.client.operations.locks.release(ino, fh)
 
-    async def _opendir(self, ino: int, caller: Caller) -> Opened:
+    async def opendir(self, ino: int, caller: Caller) -> Opened:
         """The handle stays with its volume, even if the junction is detached."""
         at = await self.volumes.reach(ino)
         opened: Opened = await result_of(self._call_at(at, "opendir", _unchanged, caller))
@@ -270,10 +381,10 @@ class Junctions:
             self._directories[opened.fh] = at
         return opened
 
-    def _call_on_directory(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
+    def call_on_directory(self, name: str, show: _Show, ino: int, fh: int, *arguments: Any, **options: Any) -> Any:
         if (at := self._directories.get(fh)) is not None:
             return self._call_at(at, name, show, fh, *arguments, **options)
-        if fh in self._top.files.cache.handles.dirs or not self._is_routing:
+        if fh in self._top.files.cache.handles.dirs or not self._tree.is_routing:
             return self._call_at((self.volumes.top, self._top, ino), name, show, fh, *arguments, **options)
         return self._call_later(self._inherited(ino, fh), name, show, [fh, *arguments], options)
 
@@ -285,10 +396,10 @@ class Junctions:
             at[1].files.cache.handles.dirs.setdefault(fh, DirHandle(at[2]))  # it keeps the volume open
         return at
 
-    def _readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
-        return self._call_on_directory("readdir", self._show_items, ino, fh, cookie, plus=plus)
+    def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Any:
+        return self.call_on_directory("readdir", self.show_items, ino, fh, cookie, plus=plus)
 
-    def _releasedir(self, ino: int, fh: int) -> None:
+    def releasedir(self, ino: int, fh: int) -> None:
         _, client, ino = self._directories.pop(fh, (self.volumes.top, self._top, ino))
         client.operations.listings.releasedir(ino, fh)
 
@@ -317,7 +428,7 @@ class Junctions:
                     self.volumes.set_junction(attr.ino, None)
                 return self._show_attr(volume, attr)
             self.volumes.set_junction(attr.ino, junction := Junction(self._show_attr(volume, attr), volume))
-        self._start_routing()
+        self._tree.start_routing()
         if (shown := junction.bound) is not None and shown.root_attr is not None:
             return as_junction(shown.root_attr)
         if self.volumes.kernel is None:
@@ -325,8 +436,8 @@ class Junctions:
         junction.has_stand_in = True
         return as_junction(junction.attr, permissions=0)
 
-    def _show_items(self, volume: Volume, items: Sequence[DirItem]) -> Sequence[DirItem]:
-        if not self._is_routing:
+    def show_items(self, volume: Volume, items: Sequence[DirItem]) -> Sequence[DirItem]:
+        if not self._tree.is_routing:
             for item in items:
                 if item.attr is not None and item.attr.inode_flags & JUNCTION:
                     break
@@ -345,64 +456,7 @@ class Junctions:
         return item._replace(ino=volume.shown(item.ino)) if item.ino == volume.root else item
 
     def _show_page(self, volume: Volume, page: tuple[list[DirItem], bytes | None] | None) -> Any:
-        return page and (list(self._show_items(volume, page[0])), page[1])
-
-    # the rest of Operations
-
-    def attach_kernel(self, cache: KernelCache) -> None:
-        self.volumes.kernel = cache
-        self._top.operations.attach_kernel(VolumeKernel(self.volumes, cache, self.volumes.top))
-
-    def is_cut_off(self) -> bool:
-        return self.volumes.is_opening or any(client.operations.is_cut_off() for client in self.volumes.clients())
-
-    def looks_again(self, pid: int) -> None:
-        for client in self.volumes.clients():
-            client.operations.looks_again(pid)
-
-    def forget(self, inodes: Sequence[int]) -> None:
-        if not self._is_routing:
-            self._top.operations.forget(inodes)
-            return
-        for ino in inodes:
-            if (client := self.volumes.homes.of(ino).client) is not None:
-                client.operations.forget((ino,))
-
-    def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:
-        return result_of(self._call("written_before", _unchanged, ino, fh, offset, count))
-
-    def fsync(self, ino: int, fh: int, datasync: bool) -> Any:
-        return self._call("fsync", _unchanged, ino, fh, datasync)
-
-    def fsyncdir(self, ino: int, fh: int) -> Any:
-        """It covers the volumes below the directory too: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not
-        send, and any directory can be the mount point of a bind mount."""
-        if self._is_routing and ino == self.root:
-            return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
-        if self._is_routing and (unsaved := self.volumes.unsaved() - {self.volumes.top}):
-            return self._sync_below(ino, fh, unsaved)
-        return self._call_on_directory("fsyncdir", _unchanged, ino, fh)
-
-    async def _sync_below(self, ino: int, fh: int, unsaved: set[Volume]) -> None:
-        home = (await self.volumes.reach(ino))[0]
-        top = self.root if home is self.volumes.top else home.shown(home.root)
-
-        async def sync(volume: Volume) -> None:
-            entrances = [one.junction for one in volume.way_up() if one.junction is not None and one.junction.above is home]
-            if entrances and ino in await self._way_up(entrances[0].attr.ino, top):
-                client = await self.volumes.client_of(volume)
-                await result_of(client.operations.fsyncdir(client.files.root, fh))
-
-        own = result_of(self._call_on_directory("fsyncdir", _unchanged, ino, fh))
-        for outcome in await asyncio.gather(own, *map(sync, unsaved), return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
-
-    async def syncfs(self) -> None:
-        if self._is_routing:
-            await self.volumes.sync(lambda client: client.operations.syncfs())
-        else:
-            await result_of(self._top.operations.syncfs())
+        return page and (list(self.show_items(volume, page[0])), page[1])
 
 
 def _kept(arguments: Sequence[Any]) -> list[Any]:
