@@ -64,6 +64,8 @@ _WITHOUT_ACL: Final = 1
 _LEDGER_TRASH: Final = struct.Struct(">BQQQQIBI")
 #: For a volume that has moved to another store: the same, and its lowest new slice.
 _LEDGER_MOVED: Final = struct.Struct(">BQQQQIBIQ")
+_LEDGERS: Final = {layout.size: layout for layout in (_LEDGER, _LEDGER_WITHOUT, _LEDGER_TRASH, _LEDGER_MOVED)}
+_LEDGER_USAGE: Final = struct.Struct(">BQQ")  # the start of each
 _TRASH: Final = struct.Struct(">BQI")
 _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
@@ -394,19 +396,30 @@ def encode_ledger_of(used: int, inodes: int, settings: Settings) -> bytes:
 
 
 def decode_ledger(value: bytes) -> Ledger:
-    if len(value) == _LEDGER.size:
-        used, inodes, capacity, capacity_inodes, inline = _unpack(_LEDGER, value, "ledger")
-        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline))
-    if len(value) in (_LEDGER_TRASH.size, _LEDGER_MOVED.size):
-        layout = _LEDGER_TRASH if len(value) == _LEDGER_TRASH.size else _LEDGER_MOVED
-        used, inodes, capacity, capacity_inodes, inline, without, *rest = _unpack(layout, value, "ledger")
-        if without not in (0, _WITHOUT_ACL) or not rest[-1]:
-            raise _corrupt("ledger", value)
-        return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, not without, *rest))
-    used, inodes, capacity, capacity_inodes, inline, without = _unpack(_LEDGER_WITHOUT, value, "ledger")
-    if without != _WITHOUT_ACL:
+    used, inodes, settings = ledger_fields(value)
+    return Ledger(Usage(used, inodes), settings)
+
+
+def ledger_fields(value: bytes) -> tuple[int, int, Settings]:
+    """The bytes, the inodes and the settings in a ledger."""
+    settings = _ledger_settings(value[_LEDGER_USAGE.size :])
+    if settings is None or value[0] != VERSION:
         raise _corrupt("ledger", value)
-    return Ledger(Usage(used, inodes), Settings(capacity, capacity_inodes, inline, acl=False))
+    _, used, inodes = _LEDGER_USAGE.unpack_from(value)
+    return used, inodes, settings
+
+
+@lru_cache(1024)
+def _ledger_settings(rest: bytes) -> Settings | None:
+    """Decode what follows the usage, which rarely changes. None if it is damaged."""
+    value = bytes(_LEDGER_USAGE.size) + rest
+    if len(value) not in _LEDGERS:
+        return None
+    capacity, capacity_inodes, inline, *more = _LEDGERS[len(value)].unpack(value)[3:]
+    without, *numbers = more or [0]
+    if without not in (0, _WITHOUT_ACL) or (more and not more[-1]):  # the encoder leaves out a last field that is 0
+        return None
+    return Settings(capacity, capacity_inodes, inline, not without, *numbers)
 
 
 def encode_trash(ino: int, days: int) -> bytes:
@@ -495,7 +508,7 @@ def parent_of_account(value: bytes) -> int:
 def decode_account(value: bytes) -> KeptAccount:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
         _, parent, used, files, dirs, height = _account_unpack(value)
-        return KeptAccount(parent, used, files, dirs, None, 0, False, height)
+        return tuple.__new__(KeptAccount, (parent, used, files, dirs, None, 0, False, height))  # saves a call
     parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
     return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited), height)
 

@@ -20,8 +20,6 @@ Rules
  - A limit of 0 means no limit, but a limit of bytes implies one of inodes (model.py).
  - Freeing is never refused, even above a limit.
  - A soft limit may be exceeded for its grace period, counted from the entry that exceeded it.
- - Most entries change the same accounts as the entry before. So the last written accounts are cached in decoded form
-   (`_RECENT`). A cached account is valid as long as the state holds that very value: the same object, not an equal one.
  - A user or group without limits gets the volume's default limits with its first inode, as in xfs_quota(8), and keeps them
    until it holds nothing.
 """
@@ -32,10 +30,10 @@ import errno
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import KeptAccount, Ledger, Names
+from keelfs.core.codec import KeptAccount, Names
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import links_of, parents_of
@@ -49,7 +47,6 @@ from keelfs.core.txn import WriteTxn
 #: The id under which a volume stores the limits of new users and new groups: (uid_t) -1 is not a valid user.
 DEFAULT_ID: Final = 2**32 - 1
 
-_T = TypeVar("_T")
 _NS: Final = 1_000_000_000
 _PATHS_MAX: Final = 64  # per entry; each is as long as its directory is deep
 _ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
@@ -109,23 +106,6 @@ def _missing(links: Mapping[int, Names], size: int) -> list[tuple[int, Cost]]:
     return [(parent, Cost(size - names.bytes, 0, 0)) for parent, names in links.items() if names.bytes != size]
 
 
-#: By key: the value that was written last, and its decoded form. Only accounts without limits, since limits involve times.
-_RECENT: Final[dict[bytes, tuple[bytes, _Account]]] = {}
-_RECENT_LEDGERS: Final[dict[bytes, tuple[bytes, _Volume]]] = {}
-_RECENT_MAX: Final = 1000
-
-
-def _recall(recent: dict[bytes, tuple[bytes, _T]], key: bytes, value: bytes) -> _T | None:
-    """The cached decoded form of `value`. It is removed from the cache, so that no one finds a changed account if the entry
-    fails half-way."""
-    kept, made_of = recent.pop(key, (None, None))
-    return made_of if kept is value else None
-
-
-def _account(key: bytes, value: bytes) -> _Account:
-    return _recall(_RECENT, key, value) or _Account(codec.decode_account(value))
-
-
 def _directories(removal: Removal) -> tuple[bytes, ...]:
     return tuple([key for key in removal.accounts if key[:1] == keys.TREE])
 
@@ -135,9 +115,9 @@ class _Volume:
 
     __slots__ = ("bytes", "changed", "inodes", "settings")
 
-    def __init__(self, ledger: Ledger) -> None:
-        (self.bytes, self.inodes), self.settings = ledger
-        self.changed = False
+    def __init__(self, fields: tuple[int, int, Settings], changed: bool = False) -> None:
+        self.bytes, self.inodes, self.settings = fields
+        self.changed = changed
 
 
 class UsageAccounting:
@@ -496,11 +476,14 @@ class UsageAccounting:
 
     def reweigh_trees(self) -> None:
         """The same for the removed trees whose contents have changed."""
-        tops = [ino for ino, account in self._trees.items() if account.changed and not account.parent]
-        if any(self._txn.get(keys.removal(ino)) is not None or self._is_trash(ino) for ino in tops):
-            for ino in [ino for ino, account in self._trees.items() if account.changed]:
-                if self._txn.get(keys.removal(ino)) is not None and (value := self._txn.get(keys.inode(ino))) is not None:
-                    self.reweigh(codec.decode_inode(ino, value))
+        for top, account in self._trees.items():
+            if account.changed and not account.parent and (self._txn.get(keys.removal(top)) is not None or self._is_trash(top)):
+                break
+        else:
+            return
+        for ino in [ino for ino, account in self._trees.items() if account.changed]:
+            if self._txn.get(keys.removal(ino)) is not None and (value := self._txn.get(keys.inode(ino))) is not None:
+                self.reweigh(codec.decode_inode(ino, value))
 
     def _is_trash(self, ino: int) -> bool:
         value = self._txn.get(keys.inode(ino))
@@ -649,8 +632,7 @@ class UsageAccounting:
     # --- volumes and limits -------------------------------------------------------------------------------------------
 
     def open_volume(self, number: int, settings: Settings) -> None:
-        volume = self._volumes[number] = _Volume(codec.Ledger(Usage(0, 0), settings))
-        volume.changed = True
+        self._volumes[number] = _Volume((0, 0, settings), changed=True)
 
     def set_settings(self, number: int, settings: Settings) -> None:
         """Change the settings. Readers of the state see them at once."""
@@ -699,9 +681,6 @@ class UsageAccounting:
     def close(self) -> None:
         """Write all changed accounts at the end of the entry."""
         self.reweigh_trees()
-        for recent in (_RECENT, _RECENT_LEDGERS):
-            if len(recent) > _RECENT_MAX:
-                recent.clear()
         for number, volume in self._volumes.items():
             if volume.changed:
                 self._write_volume(number, volume)
@@ -719,36 +698,30 @@ class UsageAccounting:
         if account.limits is None:
             value = codec.encode_usage(account.parent, account.bytes, account.files, account.dirs, account.height)
             account.changed = False
-            _RECENT[key] = value, account
         else:
             value = codec.encode_account(account.kept(self._now_ns))
         self._txn.put(key, value)
 
     def _write_volume(self, number: int, volume: _Volume) -> None:
-        key, value = keys.ledger(number), codec.encode_ledger_of(volume.bytes, volume.inodes, volume.settings)
         volume.changed = False
-        _RECENT_LEDGERS[key] = value, volume
-        self._txn.put(key, value)
+        self._txn.put(keys.ledger(number), codec.encode_ledger_of(volume.bytes, volume.inodes, volume.settings))
 
     def _volume(self, number: int) -> _Volume:
         found = self._volumes.get(number)
         if found is None:
-            key = keys.ledger(number)
-            value = self._txn.get(key)
+            value = self._txn.get(keys.ledger(number))
             if value is None:
                 raise CorruptState(f"volume {number} has no ledger")
-            found = _recall(_RECENT_LEDGERS, key, value) or _Volume(codec.decode_ledger(value))
-            self._volumes[number] = found
+            found = self._volumes[number] = _Volume(codec.ledger_fields(value))
         return found
 
     def _tree(self, ino: int) -> _Account:
         found = self._trees.get(ino)
         if found is None:
-            key = keys.tree(ino)
-            value = self._txn.get(key)
+            value = self._txn.get(keys.tree(ino))
             if value is None:
                 raise CorruptState(f"directory {ino} has no account")
-            found = self._trees[ino] = _account(key, value)
+            found = self._trees[ino] = _Account(codec.decode_account(value))
         return found
 
     def _owner(self, volume: int, prefix: bytes, number: int) -> _Account:
@@ -757,7 +730,7 @@ class UsageAccounting:
         if found is None:
             value = self._txn.get(key)
             if value is not None:
-                found = _account(key, value)
+                found = _Account(codec.decode_account(value))
             else:
                 limits = self._owner(volume, prefix, DEFAULT_ID).limits if number != DEFAULT_ID else None
                 found = _Account(codec.KeptAccount(0, 0, 0, 0, limits, 0, limits is not None))
