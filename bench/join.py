@@ -36,7 +36,7 @@ from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import codec, keys, machine, reads
 from keelfs.core import entry as ops
 from keelfs.core.inode.usage import Cost
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.tree import directory
 from keelfs.metaserver import settings
 from keelfs.metaserver.replica.applier import Applier

@@ -115,7 +115,7 @@ def trusts_the_clock() -> None:
 
 def no_quotas() -> None:
     """Accounts are kept and never looked at."""
-    from keelfs.core.space.accounts import UsageAccounting
+    from keelfs.core.space.accounting import UsageAccounting
 
     patch(UsageAccounting, _require=lambda *_: None)
 

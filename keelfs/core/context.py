@@ -17,7 +17,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.keys import inode as inode_key
 from keelfs.core.keys import volume as volume_key
 from keelfs.core.model import Inode, Volume
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn
 
 #: How old a change may be that a client made under a lease.

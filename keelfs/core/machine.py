@@ -73,7 +73,7 @@ from keelfs.core.ops import (
     xattr,
 )
 from keelfs.core.snapshots import preserving
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
 

@@ -38,8 +38,9 @@ from keelfs.core.ops import (
     setattr,
     xattr,
 )
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.budgets import Stage
+from keelfs.core.space.removals import Removals
 from keelfs.core.tree import directory, inode_removal
 from keelfs.core.txn import WriteTxn
 from keelfs.protocol.wire import accept
@@ -82,8 +83,20 @@ def _alone(directory: int) -> list[int]:
     return [directory]
 
 
+class _NoBudgets(Removals):
+    def __init__(self) -> None: ...
+
+    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
+        return inode
+
+    def release(self, inode: Inode) -> Inode:
+        return inode
+
+
 class _Unlimited(UsageAccounting):
     """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/headroom.py)."""
+
+    removals = _NoBudgets()
 
     def __init__(self, settings: Settings, above: Callable[[int], list[int]]) -> None:
         self._settings = settings
@@ -119,12 +132,6 @@ class _Unlimited(UsageAccounting):
     def change_inode(self, old: Inode, new: Inode) -> None: ...
 
     def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None: ...
-
-    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
-        return inode
-
-    def release(self, inode: Inode) -> Inode:
-        return inode
 
     def open_trees(self, opened: Sequence[tuple[int, int]]) -> None: ...
 

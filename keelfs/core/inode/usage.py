@@ -1,4 +1,4 @@
-"""The cost of an inode, and a volume's ledger of usage and settings. accounts.py determines which accounts are charged."""
+"""The cost of an inode, and a volume's ledger of usage and settings. accounting.py determines which accounts are charged."""
 
 from __future__ import annotations
 

@@ -173,7 +173,7 @@ class _Batch:
             owners[final.uid, final.gid] = cost.plus(owners.get((final.uid, final.gid), Cost()))
         accounting.require_new_inodes(last.volume, owners, 0)
         accounting.require_directories(places)
-        if any(accounting.limited_owners(one.created) for one in self._shapes.values() if _changes_owners(one)):
+        if any(accounting.removals.limited_owners(one.created) for one in self._shapes.values() if _changes_owners(one)):
             self._require_room_before_chown()
         for final, cost in costs:
             accounting.charge(final, cost)

@@ -43,7 +43,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CreateVolume, inodes: int = 1) -> Res
     volume = Volume(number, op.name, ino, op.settings_json, reserved.created_ns if reserved else ctx.now_ns, False)
     txn.put(keys.volume(number), codec.encode_volume(volume))
     txn.put(keys.volume_name(op.name), codec.encode_count(number))
-    ctx.accounting.open_volume(number, settings)
+    ctx.accounting.accounts.open_volume(number, settings)
     ctx.accounting.open_trees(((ino, 0),))
     ctx.accounting.add_inode(root)
     directory.store(txn, root)

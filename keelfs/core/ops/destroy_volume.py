@@ -115,7 +115,7 @@ def _finish(txn: WriteTxn, ctx: Context, volume: Volume) -> Result:
     inode_removal.remove(txn, ctx, root)
     for key in (keys.trash(volume.id), keys.detached(volume.id, volume.root)):
         txn.delete(key)
-    ctx.accounting.close_volume(volume.id)
+    ctx.accounting.accounts.close_volume(volume.id)
     if txn.get(keys.quarantine(volume.id)) is not None:
         txn.delete(keys.quarantine(volume.id))
     if txn.get(keys.snapshot_head(volume.id, catalog.ANYWHERE)) is not None:

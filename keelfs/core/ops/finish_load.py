@@ -50,5 +50,5 @@ def _with_trash(txn: WriteTxn, ctx: Context, volume: Volume) -> Volume:
         settings = settings._replace(trash_days=0)
         text = json.dumps(parse_object(volume.settings_json) | {"trash_days": 0}, sort_keys=True, separators=(",", ":"))
         volume = volume._replace(settings_json=text)
-    ctx.accounting.set_settings(volume.id, settings)
+    ctx.accounting.accounts.set_settings(volume.id, settings)
     return volume

@@ -42,7 +42,8 @@ from keelfs.core.model import (
 )
 from keelfs.core.naming import MAKE, require_name
 from keelfs.core.ops.set_quota import OWNERS, require_sound
-from keelfs.core.space.accounts import DEFAULT_ID, UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
+from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.core.tree import directory, loaded_trash, trash
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import WriteBuffer
@@ -75,7 +76,7 @@ def apply(txn: WriteTxn, ctx: Context, op: LoadNodes) -> Result:
     buffer.commit()
     batch.charge(txn, ctx.accounting)
     for kind, number, limits in op.owners:
-        ctx.accounting.limit_owner(op.volume, OWNERS[kind], number, limits)
+        ctx.accounting.accounts.limit_owner(op.volume, OWNERS[kind], number, limits)
     return Result(count=progress.batches + 1)
 
 
@@ -120,7 +121,7 @@ class _Charges:
             accounting.charge(owner, Cost(size, files, dirs))
         accounting.add_to_directories([(place, Cost(*cost)) for place, cost in self._places.items()])
         for inode, limits in self.limits:
-            accounting.limit_tree(inode, limits)
+            accounting.accounts.limit_tree(inode, limits)
 
 
 class _Batch:

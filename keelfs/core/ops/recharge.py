@@ -1,5 +1,5 @@
 """recharge: charge the next directories of a file for its current size, after a change that could not reach all of them
-(accounts.py). Does nothing if the file has no such backlog. ENOSPC if the directories would hold more than can be counted.
+(accounting.py). Does nothing if the file has no such backlog. ENOSPC if the directories would hold more than can be counted.
 """
 
 from __future__ import annotations

@@ -32,11 +32,11 @@ def apply(txn: WriteTxn, ctx: Context, op: SetQuota) -> Result:
             raise FsError(errno.ENOENT, f"inode {op.number} is not a directory of volume {op.volume}")
         if not inode.is_dir:
             raise FsError(errno.ENOTDIR, f"inode {op.number} is not a directory")
-        ctx.accounting.limit_tree(inode, op.limits)
+        ctx.accounting.accounts.limit_tree(inode, op.limits)
         return Result(inode=inode)
     if op.kind not in OWNERS or op.number > DEFAULT_ID:
         raise FsError(errno.EINVAL, f"invalid quota owner: kind {op.kind}, number {op.number}")
-    ctx.accounting.limit_owner(op.volume, OWNERS[op.kind], op.number, op.limits)
+    ctx.accounting.accounts.limit_owner(op.volume, OWNERS[op.kind], op.number, op.limits)
     return Result()
 
 

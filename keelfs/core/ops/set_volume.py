@@ -59,5 +59,5 @@ def apply(txn: WriteTxn, ctx: Context, op: SetVolume) -> Result:
     if floor:
         forks.raise_slices(txn, floor)
     txn.put(keys.volume(volume.id), codec.encode_volume(volume._replace(settings_json=text)))
-    ctx.accounting.set_settings(volume.id, settings)
+    ctx.accounting.accounts.set_settings(volume.id, settings)
     return Result(inode=load_known(txn, volume.root), arrivals=arrivals)

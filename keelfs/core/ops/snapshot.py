@@ -172,9 +172,11 @@ def _require_room(txn: ReadTxn, inode: Inode, creator: int) -> None:
 def _payers(txn: ReadTxn, ctx: Context, inode: Inode, root: int) -> tuple[bytes, ...]:
     """The accounts that pay for a new snapshot. EDQUOT if one is overdrawn: overwriting is never refused, so further snapshots
     could keep any amount. The root pays for a volume with a capacity, whose snapshots may keep as much again."""
-    payers, top = ctx.accounting.limited_above(inode.volume, inode.ino), keys.tree(root)
+    payers, top = ctx.accounting.removals.limited_above(inode.volume, inode.ino), keys.tree(root)
     capacity = ledger(txn, inode.volume).settings.capacity
-    overdrawn = [(one, f"the quota of directory {keys.number_at(one)}") for one in payers if ctx.accounting.is_overdrawn(one)]
+    overdrawn = [
+        (one, f"the quota of directory {keys.number_at(one)}") for one in payers if ctx.accounting.removals.is_overdrawn(one)
+    ]
     if any(budgets.excess(budgets.of_account(txn, top).other, capacity)):
         overdrawn.append((top, "the volume's capacity"))
     for payer, limit in overdrawn:

@@ -1,4 +1,4 @@
-"""Queries on accounts: usage, limits and headroom. Pure functions over a ReadTxn, for use between entries; accounts.py makes
+"""Queries on accounts: usage, limits and headroom. Pure functions over a ReadTxn, for use between entries; accounting.py makes
 changes.
 """
 

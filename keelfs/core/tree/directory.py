@@ -130,7 +130,7 @@ def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     if inode.nlink:
         ctx.accounting.add_names(inode.volume, 1)
     else:
-        ctx.accounting.release(inode)
+        ctx.accounting.removals.release(inode)
     return add_name(txn, ctx, inode, parent)
 
 
@@ -154,7 +154,7 @@ def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
     ctx.accounting.add_to_directory(parent, cost_to_lose(txn, ctx, inode, parent), -1)
     own_parent = 0
     if nlink == 0:
-        inode = ctx.accounting.abandon(inode, parent)
+        inode = ctx.accounting.removals.abandon(inode, parent)
         txn.put(keys.orphan(inode.ino), orphan_mark.encode(ctx.accounting.above(parent)))
     else:
         ctx.accounting.add_names(inode.volume, -1)
@@ -168,7 +168,7 @@ def lose_directory(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     ctx.accounting.add_to_directory(inode.parent, cost_of(inode), -1)
     ctx.accounting.close_tree(inode)
     if inode.flags & inode_flags.TRASHED:
-        inode = ctx.accounting.release(inode)
+        inode = ctx.accounting.removals.release(inode)
     txn.put(keys.orphan(inode.ino), orphan_mark.encode())
     return _named(ctx, inode, 0, 0)
 
@@ -179,7 +179,7 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
         return _named(ctx, inode, inode.nlink, inode.parent)
     accounting = ctx.accounting
     if inode.flags & inode_flags.TRASHED:
-        inode = accounting.release(inode)
+        inode = accounting.removals.release(inode)
     accounting.add_to_directory(source, cost_to_lose(txn, ctx, inode, source), -1)
     accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
     if inode.is_dir:

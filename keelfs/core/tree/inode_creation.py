@@ -159,7 +159,7 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
         directory.store(txn, parent)
     else:
         txn.put(keys.orphan(ino), orphan_mark.encode(accounting.above(parent.ino), unnamed=True))
-        accounting.abandon(inode, parent.ino)
+        accounting.removals.abandon(inode, parent.ino)
     accounting.add_inode(inode, parent.ino if name else 0)
     if inode.is_dir:
         accounting.open_trees(((ino, parent.ino),))

@@ -18,7 +18,7 @@ from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.loaded import LoadedNode
 from keelfs.core.model import NAME_MAX, TRASH_DAYS_MAX, Inode
 from keelfs.core.settings import parse_settings
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.tree import directory, trash
 from keelfs.core.txn import WriteTxn
 
@@ -50,13 +50,13 @@ def record(txn: WriteTxn, accounting: UsageAccounting, inode: Inode, label: byte
     """Record the removal of a loaded entry, or bring that up to date. A dump does not say which budgets paid for it: those of
     its former directory do, if that is known by now. An entry with other names gets no record."""
     if not inode.parent:
-        directory.store(txn, accounting.release(inode))
+        directory.store(txn, accounting.removals.release(inode))
     elif inode.flags & TRASHED:
-        accounting.reweigh(inode)
+        accounting.removals.reweigh(inode)
     else:
         origin = trash.origin_of(label, None)[0]
-        above = accounting.limited_above(inode.volume, origin) if accounting.has_tree(origin) else ()
-        directory.store(txn, accounting.keep(inode, cookie, above + accounting.limited_owners(inode)))
+        above = accounting.removals.limited_above(inode.volume, origin) if accounting.accounts.has_tree(origin) else ()
+        directory.store(txn, accounting.removals.keep(inode, cookie, above + accounting.removals.limited_owners(inode)))
 
 
 def _open(txn: WriteTxn, volume: int, ino: int, days: int) -> None:

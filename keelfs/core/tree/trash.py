@@ -102,8 +102,8 @@ def take(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) ->
 def keep(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost | None:
     """Like `take`, also for a part of a tree that is in the trash already."""
     accounting = ctx.accounting
-    accounts = accounting.limited_above(inode.volume, parent) + accounting.limited_owners(inode)
-    if accounts and not accounting.may_keep(inode, accounts):
+    accounts = accounting.removals.limited_above(inode.volume, parent) + accounting.removals.limited_owners(inode)
+    if accounts and not accounting.removals.may_keep(inode, accounts):
         return None
     arrivals: list[tuple[Inode, bytes]] = []
     try:
@@ -116,7 +116,7 @@ def keep(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) ->
     label = label_of(parent, inode.ino, name)
     if len(label) == NAME_MAX:
         moved = _keep_name(txn, ctx, moved, name)
-    moved = accounting.keep(moved, place.next_cookie, accounts)
+    moved = accounting.removals.keep(moved, place.next_cookie, accounts)
     directory.put_entry(txn, place.ino, label, inode.ino, inode.mode >> 12, place.next_cookie)
     place = directory.touched(place, ctx, subdirs=int(inode.is_dir), next_cookie=place.next_cookie + 1)
     directory.store(txn, place)
@@ -287,7 +287,7 @@ def evict(txn: WriteTxn, ctx: Context, work: tree_removal.TreeRemoval, volume: i
         work.left -= 1
     else:
         work.remove_file(inode, inode.parent)
-        if ino in work.survivors and ctx.accounting.has_tree(origin := origin_of(label, None)[0]):
+        if ino in work.survivors and ctx.accounting.accounts.has_tree(origin := origin_of(label, None)[0]):
             txn.put(keys.orphan(ino), orphan_mark.encode(work.above(origin)))  # for a tenant that has it open
     place = directory.touched(load_known(txn, inode.parent), ctx, subdirs=-int(inode.is_dir))
     directory.store(txn, place)

@@ -56,7 +56,7 @@ def detach(txn: WriteTxn, ctx: Context, inode: Inode) -> Inode:
     stored yet."""
     accounting = ctx.accounting
     accounting.add_to_directory(inode.parent, accounting.cost_with_contents(inode), -1)
-    inode = accounting.abandon(inode, inode.parent, Stage.LEAVING)
+    inode = accounting.removals.abandon(inode, inode.parent, Stage.LEAVING)
     accounting.move_tree(inode.ino, 0)
     txn.put(keys.detached(inode.volume, inode.ino), codec.encode_ranges([]))
     return inode._replace(parent=0, ctime_ns=ctx.ctime_ns(), version=ctx.version)
@@ -171,7 +171,7 @@ class TreeRemoval:
         if self._remove_file(inode, parent):
             accounting.add_to_directory(parent, accounting.charge_files([inode], -1), -1)
         elif not self._spared.has(inode):
-            accounting.abandon(accounting.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
+            accounting.removals.abandon(accounting.removals.release(self.survivors[inode.ino][0]), parent, Stage.LEAVING)
 
     def above(self, ino: int) -> list[int]:
         """A directory outside the tree, and all above it. The walk counts as work."""

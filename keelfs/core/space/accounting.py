@@ -1,0 +1,401 @@
+"""Usage accounting: the usage and limits of volumes, directories, users and groups.
+
+What is charged
+ - Bytes are allocated bytes, rounded up to 4 KiB per file. Holes are free; shared slices count in full for every file.
+ - Extended attributes, including ACLs, are free up to 512 bytes in total. Beyond that they are charged like a file of that
+   size. The target of a symbolic link counts with them.
+ - Every inode that exists, even without a name, is charged to its volume, owner and group. The trash's own directories and
+   its entries are charged to no owner or group. The account of `.trash` has no parent. budgets.py bounds what was removed.
+ - Each further name of a file counts as one more inode of the volume.
+ - A directory is charged for everything below it, but not for itself: each name as an inode, and a file's bytes once in every
+   directory that holds a name of it. So a tree's usage is the sum of what its directories hold, and moving a tree of any size
+   moves its usage too.
+ - A change of a file checks and charges only as many of its directories as one walk reaches (ancestors.py). If there are more,
+   the file gets a backlog (keys.BACKLOG), and Recharge charges the rest in steps, without checking their limits.
+ - A directory's `height` is greater than that of each subdirectory, and at most the number of directories below it.
+
+Rules
+ - There is one UsageAccounting per log entry. Until its `close`, accounts are read and changed only through it.
+ - `require_*` check and change nothing: EDQUOT, or ENOSPC for the volume as a whole. The other methods refuse nothing.
+ - A limit of 0 means no limit, but a limit of bytes implies one of inodes (model.py).
+ - Freeing is never refused, even above a limit.
+ - A soft limit may be exceeded for its grace period, counted from the entry that exceeded it.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.codec import Names
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.ancestors import links_of
+from keelfs.core.inode.inode_flags import TRASHED, UNOWNED
+from keelfs.core.inode.usage import Cost, bytes_of, cost_of
+from keelfs.core.model import Inode, Settings
+from keelfs.core.space import budgets
+from keelfs.core.space.accounts import BYTES_MAX, Account, OpenAccounts, add
+from keelfs.core.space.removals import Removals
+from keelfs.core.txn import WriteTxn
+
+_NS: Final = 1_000_000_000
+#: A search for the true height reads at most this many entries; a directory counts as several.
+_SEARCH_ENTRIES: Final = 4096
+_SEARCH_DIRECTORY: Final = 8
+_WHAT: Final = {keys.USER: "user", keys.GROUP: "group", keys.TREE: "directory"}
+
+
+def _require_countable(root: Account, more: Cost) -> None:
+    if more.bytes > 0 and root.bytes + more.bytes > BYTES_MAX:
+        raise FsError(errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each that has it")
+
+
+def _missing(links: Mapping[int, Names], size: int) -> list[tuple[int, Cost]]:
+    """What each of these directories has not been charged yet for a file of `size` bytes."""
+    return [(parent, Cost(size - names.bytes, 0, 0)) for parent, names in links.items() if names.bytes != size]
+
+
+class UsageAccounting:
+    """Checks and charges the changes of one entry. `is_journaled`: the current item comes from a mount's journal.
+    `trash_places`: where the trash takes removals, by volume and uid. Cleared when a directory moves or ends."""
+
+    def __init__(self, txn: WriteTxn, now_ns: int) -> None:
+        self._txn = txn
+        self._now_ns = now_ns
+        self.accounts = OpenAccounts(txn, now_ns)
+        self.removals = Removals(txn, self.accounts)
+        self.is_journaled = False
+        self.trash_places: dict[tuple[int, int], int] = {}
+
+    # deciding
+
+    def settings(self, volume: int) -> Settings:
+        return self.accounts.volume(volume).settings
+
+    def require_new_inode(self, inode: Inode, parent: int) -> None:
+        """Check for room for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in the
+        directories."""
+        cost = cost_of(inode)
+        _, user, group = self.accounts.of(inode)
+        self._require_volume(inode.volume, cost.bytes, 1)
+        if user.limits is not None:
+            self._require(user, cost, keys.USER, inode.uid)
+        if group.limits is not None:
+            self._require(group, cost, keys.GROUP, inode.gid)
+        if parent:
+            self.require_directories(((parent, cost),))
+
+    def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None:
+        """Check for room for several new inodes, with their cost by uid and gid: in the volume, and for these owners.
+        `names`: further names of files. `require_directories` checks the directories."""
+        total = Cost()
+        owners: dict[tuple[bytes, int], Cost] = {}
+        for (uid, gid), cost in costs.items():
+            total = total.plus(cost)
+            for who in ((keys.USER, uid), (keys.GROUP, gid)):
+                owners[who] = owners.get(who, Cost()).plus(cost)
+        self._require_volume(volume, total.bytes, total.files + total.dirs + names)
+        for (prefix, number), cost in owners.items():
+            self.require_owner(volume, prefix, number, cost)
+
+    def require_owner(self, volume: int, prefix: bytes, number: int, more: Cost) -> None:
+        """Check for room in the account of a user or group."""
+        self._require(self.accounts.owner(volume, prefix, number), more, prefix, number)
+
+    def require_change(self, old: Inode, new: Inode) -> None:
+        """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
+        more = bytes_of(new) - bytes_of(old)
+        cost = Cost(more, 0, 0)
+        if more > 0:
+            self.removals.require_growth(old, more, self.is_journaled)
+        if old.flags & UNOWNED:
+            pass
+        elif old.uid != new.uid or old.gid != new.gid:
+            self._require_owners(old, new, cost)
+        elif more > 0:
+            _, user, group = self.accounts.of(new)
+            self._require(user, cost, keys.USER, new.uid)
+            self._require(group, cost, keys.GROUP, new.gid)
+        if more > 0:
+            self._require_volume(new.volume, more, 0)
+            if old.parent:
+                self.require_directories(((old.parent, cost),))
+            elif old.nlink > 1 and not old.is_dir:
+                self.require_directories(_missing(self._within_reach(old.ino, 0)[0], bytes_of(new)))
+
+    def require_further_name(self, volume: int) -> None:
+        """Check for room in the volume for another name of a file."""
+        self._require_volume(volume, 0, 1)
+
+    def require_release(self, inode: Inode) -> None:
+        """Check that the owner and the group have room for an entry of the trash."""
+        _, user, group = self.accounts.of(inode)
+        self._require(user, cost_of(inode), keys.USER, inode.uid)
+        self._require(group, cost_of(inode), keys.GROUP, inode.gid)
+
+    def _require_owners(self, old: Inode, new: Inode, more: Cost) -> None:
+        """A new owner or group needs room for the whole inode, one that stays for `more`."""
+        for prefix, before, after in ((keys.USER, old.uid, new.uid), (keys.GROUP, old.gid, new.gid)):
+            if before != after:
+                self._require(self.accounts.owner(new.volume, prefix, after), cost_of(new), prefix, after)
+            elif more.bytes > 0:
+                self._require(self.accounts.owner(new.volume, prefix, after), more, prefix, after)
+
+    def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
+        """Check for room in these directories and all above them, for the sum of what is added and removed below each.
+        `orphans`: whether those that exceed a directory's budget count."""
+        if len(places) == 1:  # nearly always
+            place, cost = places[0]
+            for number, account in self.accounts.path(place).items():
+                if account.limits is not None or not account.parent:
+                    self._require_directory(number, account, cost, orphans)
+        else:
+            for number, cost in self.accounts.sums(places).items():
+                self._require_directory(number, self.accounts.trees[number], cost, orphans)
+
+    def _require_directory(self, number: int, account: Account, more: Cost, orphans: bool) -> None:
+        if not account.parent:  # no other directory holds more
+            _require_countable(account, more)
+        note = ""
+        if (
+            orphans
+            and account.limits is not None
+            and (budget := self.removals.budget(keys.tree(number), self.is_journaled)) is not None
+        ):
+            size, inodes = budgets.overhang(budget, account.limits)
+            more = more.plus(Cost(size if more.bytes > 0 else 0, inodes if more.files + more.dirs > 0 else 0))
+            if size or inodes:
+                note = f"; {budgets.kept_text(budget)}"
+        self._require(account, more, keys.TREE, number, note)
+
+    def require_height(self, ino: int, levels: int) -> None:
+        """ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large after
+        a deep subdirectory has left, so this searches a few directories and lowers their heights. Call it after all other
+        checks."""
+        pending, searched, left = [(ino, levels)], [], _SEARCH_ENTRIES
+        while pending:
+            number, allowed = pending.pop()
+            if self.accounts.tree(number).height <= allowed:
+                continue
+            left -= _SEARCH_DIRECTORY
+            entries = [codec.decode_listing(value) for _, value in islice(self._txn.scan(keys.listings(number)), max(left, 0))]
+            left -= len(entries)
+            if allowed < 0 or left <= 0:
+                raise FsError(errno.ENAMETOOLONG, f"the tree at directory {ino} would be too deep there; choose a higher place")
+            below = [child for child, kind, _ in entries if stat.S_ISDIR(kind << 12)]
+            searched.append((self.accounts.tree(number), below))
+            pending += [(child, allowed - 1) for child in below]
+        for account, below in reversed(searched):
+            account.height, account.changed = max([self.accounts.tree(child).height + 1 for child in below], default=0), True
+
+    def _require(self, account: Account, more: Cost, prefix: bytes, number: int, note: str = "") -> None:
+        limits = account.limits
+        if limits is None:
+            return
+        new_bytes, new_inodes = more.bytes, more.files + more.dirs
+        size, inodes = account.bytes + new_bytes, account.files + account.dirs + new_inodes
+        late = account.since_ns and self._now_ns - account.since_ns > limits.grace_s * _NS
+        what = _WHAT[prefix]
+        for used, added, hard, soft, unit in (
+            (size, new_bytes, limits.bytes, limits.soft_bytes, "bytes"),
+            (inodes, new_inodes, limits.inodes_max, limits.soft_inodes, "inodes"),
+        ):
+            if added > 0 and hard and used > hard:
+                raise FsError(errno.EDQUOT, f"{what} {number} may hold {hard} {unit}, it would hold {used}{note}")
+            if added > 0 and soft and late and used > soft:
+                raise FsError(
+                    errno.EDQUOT, f"{what} {number} has been above its soft limit of {soft} {unit} for too long{note}"
+                )
+
+    def _require_volume(self, number: int, more_bytes: int, more_inodes: int) -> None:
+        held = self.accounts.volume(number)
+        settings = held.settings
+        if more_bytes > 0 and held.bytes + more_bytes > BYTES_MAX:
+            raise FsError(errno.ENOSPC, f"a volume holds at most {BYTES_MAX} bytes")
+        inodes_max, bytes_max = settings.inodes_max, settings.capacity_bytes
+        if (
+            more_inodes
+            and 0 < inodes_max < held.inodes + more_inodes
+            and inodes_max < self.accounts.in_use(number).inodes + more_inodes
+        ):
+            raise FsError(errno.ENOSPC, f"the volume holds its {inodes_max} inodes")
+        if (
+            more_bytes
+            and 0 < bytes_max < held.bytes + more_bytes
+            and bytes_max < self.accounts.in_use(number).bytes + more_bytes
+        ):
+            raise FsError(errno.ENOSPC, f"the volume's capacity is {bytes_max} bytes, {held.bytes} are used")
+
+    # inodes, for volume and owners
+
+    def add_inode(self, inode: Inode, parent: int = 0) -> None:
+        """Charge a new inode, also to the directory `parent` if it has a name there."""
+        cost = cost_of(inode)
+        self._charge(inode, cost, 1)
+        self.add_to_directory(parent, cost)
+
+    def charge(self, owner: Inode, cost: Cost) -> None:
+        """Charge several new inodes with the same owners and volume as `owner`."""
+        self._charge(owner, cost, 1)
+
+    def remove_inode(self, inode: Inode) -> None:
+        """Credit a deleted inode."""
+        self._charge(inode, cost_of(inode), -1)
+        if inode.flags & TRASHED or not inode.parent:
+            budgets.drop(self._txn, inode.ino)
+
+    def add_names(self, volume: int, count: int) -> None:
+        """Charge a volume for further names of files; a negative count credits it."""
+        held = self.accounts.volume(volume)
+        held.inodes, held.changed = held.inodes + count, True
+        if held.inodes < 0:
+            raise CorruptState(f"volume {volume} would hold {held.inodes} inodes")
+
+    def charge_files(self, files: Sequence[Inode], sign: int = 1) -> Cost:
+        """Charge new files to their volume and owners (-1: credit deleted ones), and return their cost for the caller to add to
+        a directory. Each account is updated once, since there may be many files."""
+        owners: dict[tuple[int, int, int], list[Inode]] = {}
+        for inode in files:
+            owners.setdefault((inode.uid, inode.gid, inode.flags & UNOWNED), []).append(inode)
+            if inode.flags & TRASHED:
+                budgets.drop(self._txn, inode.ino)
+        total = Cost()
+        for same in owners.values():
+            cost = Cost(sum([bytes_of(inode) for inode in same]), len(same), 0)
+            self._charge(same[0], cost, sign)
+            total = total.plus(cost)
+        return total
+
+    def change_inode(self, old: Inode, new: Inode) -> None:
+        """Account for a change of an inode's owners, allocation or attributes, also in the directories that hold its names."""
+        if old.uid != new.uid or old.gid != new.gid:
+            self._charge(old, cost_of(old), -1)
+            self._charge(new, cost_of(new), 1)
+        more = bytes_of(new) - bytes_of(old)
+        if not more:
+            return
+        cost = Cost(more, 0, 0)
+        # A new owner was charged the whole new cost above.
+        if old.uid == new.uid and old.gid == new.gid:
+            self._charge(new, cost, 1)
+        if old.parent:
+            self.add_to_directory(old.parent, cost)
+        elif old.nlink > 1 and not old.is_dir:
+            self._change_links(new)
+        # A removed file counts in a budget, which must follow its size. A file without `parent` may be an orphan.
+        if old.flags & TRASHED or not old.parent:
+            self.removals.reweigh(new)
+
+    def _change_links(self, inode: Inode) -> None:
+        """Charge the first directories of a file with several names, and leave the others to `recharge`."""
+        links, last = self._within_reach(inode.ino, 0)
+        self._charge_links(inode, links)
+        key = keys.backlog(inode.ino)
+        if (value := self._txn.get(key)) is not None:  # the round goes on, or frequent changes would keep it from ending
+            self._txn.put(key, codec.encode_backlog(codec.decode_backlog(value)[0], again=True))
+        elif last:
+            self._txn.put(key, codec.encode_backlog(last, again=False))
+
+    def recharge(self, inode: Inode, after: int) -> int:
+        """Charge the next directories of a file, from the one behind `after`. Returns the last of them; 0 if none follows.
+        ENOSPC beyond BYTES_MAX."""
+        links, last = self._within_reach(inode.ino, after)
+        for number, cost in self.accounts.sums(_missing(links, bytes_of(inode))).items():
+            _require_countable(self.accounts.trees[number], cost)
+        self._charge_links(inode, links)
+        return last
+
+    def _within_reach(self, ino: int, after: int) -> tuple[dict[int, Names], int]:
+        """As many directories of a file as one walk reaches, from the one behind `after`; and the last, if more follow."""
+        known: dict[int, Names] = {}
+
+        def starts() -> Iterator[int]:
+            for parent, names in links_of(self._txn, ino, after):
+                known[parent] = names
+                yield parent
+
+        links = {parent: known[parent] for parent, _ in ancestors.climb(starts(), self.accounts.parent_of)}
+        return links, max(links) if len(known) > len(links) else 0
+
+    def _charge_links(self, inode: Inode, links: Mapping[int, Names]) -> None:
+        size = bytes_of(inode)
+        missing = _missing(links, size)
+        self.add_to_directories(missing)
+        for parent, _ in missing:
+            self._txn.put(keys.link(inode.ino, parent), codec.encode_names(links[parent].number, size))
+
+    def _charge(self, inode: Inode, cost: Cost, sign: int) -> None:
+        volume, user, group = self.accounts.of(inode)
+        volume.bytes += sign * cost.bytes
+        volume.inodes += sign * (cost.files + cost.dirs)
+        volume.changed = True
+        if volume.bytes < 0 or volume.inodes < 0:
+            raise CorruptState(f"volume {inode.volume} would hold {volume.bytes} bytes and {volume.inodes} inodes")
+        if not inode.flags & UNOWNED:
+            add((user, group), cost, sign)
+
+    # directories
+
+    def cost_with_contents(self, inode: Inode) -> Cost:
+        """The cost that moves with a name of the inode. A directory includes everything below it."""
+        cost = cost_of(inode)
+        if not inode.is_dir:
+            return cost
+        account = self.accounts.tree(inode.ino)
+        return Cost(account.bytes, account.files, account.dirs).plus(cost)
+
+    def add_to_directory(self, directory: int, cost: Cost, sign: int = 1) -> None:
+        """Add a cost to a directory and all above it (-1: subtract it)."""
+        add(self.accounts.path(directory).values(), cost, sign)
+
+    def add_to_directories(self, places: Iterable[tuple[int, Cost]]) -> None:
+        """Add costs to many directories. Each directory above them is updated once."""
+        for number, cost in self.accounts.sums(places).items():
+            add((self.accounts.trees[number],), cost, 1)
+
+    def above(self, directory: int) -> list[int]:
+        """The directory and all above it."""
+        return [*self.accounts.path(directory)]
+
+    def open_trees(self, opened: Sequence[tuple[int, int]]) -> None:
+        """Create the accounts of new directories. `opened`: each with its parent, from the top down."""
+        for ino, parent in opened:
+            self.accounts.trees[ino] = Account(codec.KeptAccount(parent, 0, 0, 0, None, 0, False), changed=True)
+        for ino, _ in reversed(opened):
+            self.accounts.raise_heights(self.accounts.trees[ino])
+
+    def move_tree(self, ino: int, parent: int) -> None:
+        """Move a directory's account to another parent, after the caller has moved its usage."""
+        account = self.accounts.tree(ino)
+        self.accounts.paths.clear()
+        self.trash_places.clear()
+        account.parent = parent
+        account.changed = True
+        self.accounts.raise_heights(account)
+
+    def close_tree(self, inode: Inode) -> None:
+        """Delete the account and limits of a removed directory."""
+        if self.accounts.tree(inode.ino).limits is not None:
+            self._txn.delete(keys.limited(inode.volume, inode.ino))
+        del self.accounts.trees[inode.ino]
+        self.accounts.paths.pop(inode.ino, None)  # it is empty, so no other path has it
+        self.trash_places.clear()
+        self._txn.delete(keys.tree(inode.ino))
+
+    # storing
+
+    def settle(self) -> None:
+        """Write all changes so far and forget all accounts. For a repair, which changes them in the state."""
+        self.close()
+        self.accounts.forget()
+        self.trash_places.clear()
+
+    def close(self) -> None:
+        """Write all changed accounts at the end of the entry."""
+        self.removals.reweigh_trees()
+        self.accounts.write()

@@ -1,0 +1,159 @@
+"""Moves the charges of removed inodes between their accounts and the budgets. budgets.py has the rules and the records."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterable
+from typing import Final
+
+from keelfs.core import codec, keys
+from keelfs.core.errors import FsError
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.ancestors import parents_of
+from keelfs.core.inode.inode_flags import TRASH, TRASHED
+from keelfs.core.inode.usage import Cost, cost_of
+from keelfs.core.model import AT, Inode, Usage
+from keelfs.core.space import budgets
+from keelfs.core.space.accounts import Account, OpenAccounts, add
+from keelfs.core.space.budgets import Removal, Stage
+from keelfs.core.txn import WriteTxn
+
+_ENTRY_LEVELS: Final = 4  # .trash, hour, owner, entry
+
+
+def _directories(removal: Removal) -> tuple[bytes, ...]:
+    return tuple([key for key in removal.accounts if key[:1] == keys.TREE])
+
+
+class Removals:
+    """The removed inodes, as one entry sees them."""
+
+    def __init__(self, txn: WriteTxn, accounts: OpenAccounts) -> None:
+        self._txn = txn
+        self._accounts = accounts
+
+    def limited_above(self, volume: int, directory: int) -> tuple[bytes, ...]:
+        """The keys of the directories whose budgets pay for what is removed from this one."""
+        path = self._accounts.path(directory)
+        if (removal := self._removal_above(volume, path, detached=True)) is not None:
+            return _directories(removal)
+        limited = [keys.tree(number) for number, account in path.items() if account.limits is not None]
+        return tuple(limited[-budgets.DIRECTORIES_MAX :])
+
+    def limited_owners(self, inode: Inode) -> tuple[bytes, ...]:
+        """The keys of the inode's owner and group, if they have limits."""
+        _, user, group = self._accounts.of(inode)
+        if user.limits is None and group.limits is None:
+            return ()
+        rows = ((user, keys.USER, inode.uid), (group, keys.GROUP, inode.gid))
+        return tuple([keys.owner(inode.volume, kind, number) for one, kind, number in rows if one.limits is not None])
+
+    def may_keep(self, inode: Inode, accounts: Iterable[bytes]) -> bool:
+        """Whether the budgets of these accounts take the inode, with its contents."""
+        weight, limits = (
+            self._weight(inode),
+            [(key, one.limits) for key in accounts if (one := self._accounts.by_key(key)) is not None],
+        )
+        return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
+
+    def is_overdrawn(self, key: bytes) -> bool:
+        """Whether what a directory's orphans and snapshots keep takes it beyond its quota."""
+        account = self._accounts.by_key(key)
+        if account is None or account.limits is None:
+            return False
+        over = budgets.overhang(budgets.of_account(self._txn, key), account.limits)
+        total = budgets.plus(Usage(account.bytes, account.files + account.dirs), over)
+        return any(map(min, over, budgets.excess(total, account.limits.quota)))
+
+    def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
+        """The inode has become an entry of the trash. Returns it changed."""
+        budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
+        add(self._accounts.of(inode)[1:], cost_of(inode), -1)
+        fields: list[int] = [*inode]
+        fields[AT.flags] |= TRASHED
+        return Inode._make(fields)
+
+    def release(self, inode: Inode) -> Inode:
+        """The inode is no longer an entry of the trash, or no longer an orphan. Returns it changed."""
+        budgets.drop(self._txn, inode.ino)
+        if not inode.flags & TRASHED:
+            return inode
+        add(self._accounts.of(inode)[1:], cost_of(inode), 1)
+        return inode._replace(flags=inode.flags & ~TRASHED)
+
+    def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
+        """The inode becomes an orphan, or the top of a detached tree. `parent`: where it was. Returns it changed."""
+        if inode.flags & TRASHED and (removal := budgets.find(self._txn, inode.ino)) is not None:
+            accounts, inode = _directories(removal), self.release(inode)
+        else:
+            accounts = self.limited_above(inode.volume, parent)
+        if accounts or stage is Stage.LEAVING:
+            budgets.add(self._txn, inode.ino, Removal(stage, inode.volume, 0, 0, self._weight(inode), accounts))
+        return inode
+
+    def reweigh(self, inode: Inode) -> None:
+        """Bring the record of the inode's removal up to date, if it has one."""
+        if (removal := budgets.find(self._txn, inode.ino)) is not None:
+            budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
+
+    def reweigh_trees(self) -> None:
+        """The same for the removed trees whose contents have changed."""
+        for top, account in self._accounts.trees.items():
+            if account.changed and not account.parent and (self._txn.get(keys.removal(top)) is not None or self._is_trash(top)):
+                break
+        else:
+            return
+        for ino in [ino for ino, account in self._accounts.trees.items() if account.changed]:
+            if self._txn.get(keys.removal(ino)) is not None and (value := self._txn.get(keys.inode(ino))) is not None:
+                self.reweigh(codec.decode_inode(ino, value))
+
+    def _is_trash(self, ino: int) -> bool:
+        value = self._txn.get(keys.inode(ino))
+        return value is not None and bool(codec.decode_inode(ino, value).flags & TRASH)
+
+    def _weight(self, inode: Inode) -> Usage:
+        cost = cost_of(inode)
+        if inode.nlink and inode.is_dir:
+            below = self._accounts.tree(inode.ino)
+            cost = cost.plus(Cost(below.bytes, below.files, below.dirs))
+        return Usage(cost.bytes, cost.files + cost.dirs)
+
+    def _removal_above(self, volume: int, path: dict[int, Account], *, detached: bool) -> Removal | None:
+        """The record of the tree in the trash, or (`detached`) of the detached tree, that a directory is in."""
+        top = next(reversed(path), 0)
+        if top != self._accounts.trash(volume) and not (detached and self._txn.get(keys.removal(top)) is not None):
+            return None
+        found = [budgets.find(self._txn, ino) for ino in [*path][-_ENTRY_LEVELS:]]
+        return next(filter(None, found), None)
+
+    def budget(self, account: bytes, is_journaled: bool) -> budgets.Budget | None:
+        """An account's budget as it counts against an item. `is_journaled`: that comes from a mount's journal."""
+        if (value := self._txn.get(keys.budget(account))) is None:
+            return None
+        budget = budgets.decode_budget(value)
+        return budget.plus_saved(budget.saved, -1) if is_journaled else budget
+
+    def require_growth(self, inode: Inode, more_bytes: int, is_journaled: bool) -> None:
+        """Check that a file may grow, if it was removed."""
+        if inode.flags & TRASHED or not inode.nlink:
+            removals = [budgets.find(self._txn, inode.ino)]
+        elif not self._accounts.trash(inode.volume):
+            return
+        elif inode.parent:
+            removals = [self._removal_above(inode.volume, self._accounts.path(inode.parent), detached=False)]
+        else:  # an entry of the trash is near the top of the first chain that leads to it
+            chains = [
+                chain[-_ENTRY_LEVELS:] for _, chain in ancestors.climb(parents_of(self._txn, inode), self._accounts.parent_of)
+            ]
+            has_trash = self._accounts.trash(inode.volume) in [chain[-1] for chain in chains if chain]
+            found = [budgets.find(self._txn, ino) for chain in chains for ino in chain] if has_trash else []
+            removals = [one for one in found if one is not None and one.stage is Stage.KEPT]
+        for key in {key for removal in removals if removal is not None for key in removal.accounts}:
+            account, budget = self._accounts.by_key(key), self.budget(key, is_journaled) or budgets.Budget(inode.volume)
+            if account is not None and (limits := account.limits) is not None and limits.quota.bytes:
+                unevicted = budgets.excess(budget.kept, limits.budget).bytes if inode.nlink else 0
+                over = budgets.overhang(budget, limits, more_bytes + unevicted).bytes
+                if over and account.bytes + over > limits.quota.bytes:
+                    raise FsError(
+                        errno.EDQUOT, f"removed files that are still open exceed a quota of {limits.quota.bytes} bytes"
+                    )
