@@ -506,11 +506,19 @@ def parent_of_account(value: bytes) -> int:
 
 
 def decode_account(value: bytes) -> KeptAccount:
+    parent, used, files, dirs, height, limits, since_ns, inherited = account_fields(value)
+    return tuple.__new__(KeptAccount, (parent, used, files, dirs, limits, since_ns, inherited, height))  # saves a call
+
+
+#: The fields of a KeptAccount in the order in which they are stored: `height` follows `dirs`.
+AccountFields = tuple[int, int, int, int, int, Limits | None, int, bool]
+
+
+def account_fields(value: bytes) -> AccountFields:
     if len(value) == _ACCOUNT_BYTES and value[0] == VERSION:
-        _, parent, used, files, dirs, height = _account_unpack(value)
-        return tuple.__new__(KeptAccount, (parent, used, files, dirs, None, 0, False, height))  # saves a call
+        return _account_unpack(value)[1:] + (None, 0, False)  # noqa: RUF005  # faster than unpacking
     parent, used, files, dirs, height, *limits, since_ns, inherited = _unpack(_ACCOUNT_LIMITED, value, "account")
-    return KeptAccount(parent, used, files, dirs, Limits(*limits), since_ns, bool(inherited), height)
+    return parent, used, files, dirs, height, Limits(*limits), since_ns, bool(inherited)
 
 
 # --- records with text ------------------------------------------------------------------------------------------------

@@ -152,7 +152,7 @@ class UsageAccounting:
         if len(places) == 1:  # nearly always
             place, cost = places[0]
             for number, account in self.accounts.path(place).items():
-                if account.limits is not None or not account.parent:
+                if account.limits is not None or (not account.parent and cost.bytes > 0):
                     self._require_directory(number, account, cost, orphans)
         else:
             for number, cost in self.accounts.sums(places).items():
@@ -217,6 +217,8 @@ class UsageAccounting:
         settings = held.settings
         if more_bytes > 0 and held.bytes + more_bytes > BYTES_MAX:
             raise FsError(errno.ENOSPC, f"a volume holds at most {BYTES_MAX} bytes")
+        if not (settings.capacity_inodes or settings.capacity_bytes):
+            return
         inodes_max, bytes_max = settings.inodes_max, settings.capacity_bytes
         if (
             more_inodes
@@ -365,7 +367,7 @@ class UsageAccounting:
     def open_trees(self, opened: Sequence[tuple[int, int]]) -> None:
         """Create the accounts of new directories. `opened`: each with its parent, from the top down."""
         for ino, parent in opened:
-            self.accounts.trees[ino] = Account(codec.KeptAccount(parent, 0, 0, 0, None, 0, False), changed=True)
+            self.accounts.trees[ino] = Account((parent, 0, 0, 0, 0, None, 0, False), changed=True)
         for ino, _ in reversed(opened):
             self.accounts.raise_heights(self.accounts.trees[ino])
 

@@ -34,14 +34,9 @@ class Account:
 
     __slots__ = ("bytes", "changed", "dirs", "files", "height", "inherited", "limits", "parent", "since_ns")
 
-    def __init__(self, kept: KeptAccount, changed: bool = False) -> None:
-        self.parent, self.bytes, self.files, self.dirs, self.limits, self.since_ns, self.inherited, self.height = kept
+    def __init__(self, fields: codec.AccountFields, changed: bool = False) -> None:
+        self.parent, self.bytes, self.files, self.dirs, self.height, self.limits, self.since_ns, self.inherited = fields
         self.changed = changed
-
-    @property
-    def is_void(self) -> bool:
-        """Whether the account holds nothing and has no limits of its own."""
-        return not (self.files or self.dirs) and (self.limits is None or self.inherited)
 
     def kept(self, now_ns: int) -> KeptAccount:
         """The account as stored. This also determines since when a soft limit is exceeded."""
@@ -104,7 +99,7 @@ class OpenAccounts:
             value = self._txn.get(keys.tree(ino))
             if value is None:
                 raise CorruptState(f"directory {ino} has no account")
-            found = self.trees[ino] = Account(codec.decode_account(value))
+            found = self.trees[ino] = Account(codec.account_fields(value))
         return found
 
     def owner(self, volume: int, prefix: bytes, number: int) -> Account:
@@ -113,10 +108,10 @@ class OpenAccounts:
         if found is None:
             value = self._txn.get(key)
             if value is not None:
-                found = Account(codec.decode_account(value))
+                found = Account(codec.account_fields(value))
             else:
                 limits = self.owner(volume, prefix, DEFAULT_ID).limits if number != DEFAULT_ID else None
-                found = Account(codec.KeptAccount(0, 0, 0, 0, limits, 0, limits is not None))
+                found = Account((0, 0, 0, 0, 0, limits, 0, limits is not None))
             self._owners[key] = found
         return found
 
@@ -235,11 +230,10 @@ class OpenAccounts:
             if volume.changed:
                 self._write_volume(number, volume)
         for key, account in self._owners.items():
-            if account.changed:
-                if account.is_void:
-                    self._txn.delete(key)
-                else:
-                    self._write(key, account)
+            if account.changed and not (account.files or account.dirs) and (account.limits is None or account.inherited):
+                self._txn.delete(key)  # it holds nothing, and has no limits of its own
+            elif account.changed:
+                self._write(key, account)
         for ino, account in self.trees.items():
             if account.changed:
                 self._write(keys.tree(ino), account)
