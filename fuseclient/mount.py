@@ -29,6 +29,7 @@ from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks, keep_running
 from keelfs.client.assembly import (
     CONSISTENCY,
     ClientConfig,
@@ -308,7 +309,7 @@ async def _start_statistics(
         except ClientError:
             if config.worker is None or not config.worker.is_proven:
                 raise
-            stack.callback(asyncio.create_task(_export_later(exporter, meta, statistics)).cancel)
+            keep_running(stack, _export_later(exporter, meta, statistics))
     return None if statistics is None else statistics.requests
 
 
@@ -401,9 +402,9 @@ async def _kernel_driver(
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
         driver = KernelDriver(mounted.fd, operations, chosen, unmount=mounted.unmount, meter=meter)
-        reading_ahead = asyncio.create_task(_read_ahead(driver, mounted))
-        yield driver
-        reading_ahead.cancel()
+        async with BackgroundTasks() as tasks:
+            tasks.start(_read_ahead(driver, mounted))
+            yield driver
     finally:
         with contextlib.suppress(ClientError):
             await asyncio.to_thread(mounted.unmount)
@@ -443,18 +444,15 @@ _DRIVERS: Final = {"kernel": _kernel_driver, "pyfuse3": _pyfuse3_driver}
 async def _serve_driver(driver: Driver, ready: Callable[[], None]) -> None:
     """Serve until the mount is unmounted or a signal arrives."""
     serving = asyncio.create_task(driver.serve(), name="fuse driver")
-    stopping: list[asyncio.Task[None]] = []
-    loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, lambda: stopping.append(loop.create_task(driver.stop())))
-    waiting = asyncio.create_task(driver.ready.wait())
-    await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)
-    if waiting.done():
-        ready()
-        gc.collect()
-        gc.freeze()  # objects built at startup live as long as the mount
-    else:
+    async with BackgroundTasks() as tasks:
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, lambda: tasks.start(driver.stop()))
+        waiting = tasks.start(driver.ready.wait())
+        await asyncio.wait({waiting, serving}, return_when=asyncio.FIRST_COMPLETED)
+        if waiting.done():
+            ready()
+            gc.collect()
+            gc.freeze()  # objects built at startup live as long as the mount
         waiting.cancel()
-    await serving
-    for task in stopping:
-        await task
+        await serving
+        await tasks.wait()  # for an unmount that a signal has begun

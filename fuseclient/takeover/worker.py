@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.operations import Operations
 from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.statistics.meter import RequestMeter
@@ -88,6 +89,7 @@ class Worker:
         self._channel = channel
         self._replace_holder = replace_holder
         self._source = f"{url.volume}/{os.fsdecode(url.subdir)}"
+        self._tasks = BackgroundTasks()
         self._leaving: asyncio.Task[None] | None = None
         self._modules = set(sys.modules)
         try:
@@ -186,7 +188,7 @@ class Worker:
             loop.add_reader(self._channel, self._holder_died, driver, connection.fd)
         else:
             driver.instead_of_stop = self._leave
-        trimming = loop.create_task(self._trim())
+        trimming = self._tasks.start(self._trim())
         # Before the first request: the holder must not take a request that kills workers for a failure to start.
         modules = [name for name in list(sys.modules) if name not in self._modules]
         send_to_holder(self._channel, {"continues": self.continues, "modules": modules})
@@ -226,14 +228,14 @@ class Worker:
             self._leave(driver)
 
     def _leave(self, driver: RecordingDriver) -> None:
-        self._leaving = self._leaving or asyncio.create_task(self._left(driver))
+        self._leaving = self._leaving or self._tasks.start(self._left(driver))
 
     async def _left(self, driver: RecordingDriver) -> None:
         """The records have everything already. But other mounts should not wait for it, and the successor may come late."""
-        await asyncio.wait([asyncio.create_task(self._store([]))], timeout=STORE_S)
+        await asyncio.wait([self._tasks.start(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return
-        await asyncio.wait([asyncio.create_task(self._store(driver.stop_reading()))], timeout=DRAIN_S)
+        await asyncio.wait([self._tasks.start(self._store(driver.stop_reading()))], timeout=DRAIN_S)
         for volume in self.tree:
             volume.return_leases()
         await asyncio.sleep(0.001)  # the event loop writes the frames

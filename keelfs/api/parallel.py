@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import run_together
 
 T = TypeVar("T")
 
@@ -23,9 +23,4 @@ async def for_each(items: Collection[T], job: Callable[[T], Awaitable[object]], 
             await job(item)
             await asyncio.sleep(0)  # a job that finds everything in the caches does not let the session run
 
-    workers = [asyncio.create_task(work()) for _ in range(min(width, len(items)))]
-    try:
-        await asyncio.gather(*workers)
-    except BaseException:
-        await cancel_all(workers)
-        raise
+    await run_together(work() for _ in range(min(width, len(items))))

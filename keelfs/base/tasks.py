@@ -6,7 +6,8 @@ import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from contextlib import AsyncExitStack
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 F = TypeVar("F", bound=asyncio.Future[Any])
@@ -14,7 +15,9 @@ F = TypeVar("F", bound=asyncio.Future[Any])
 
 class BackgroundTasks:
     """Owns tasks until they end: the event loop refers to its tasks only weakly. Unlike in a TaskGroup, a task that fails ends
-    no other task. Its error goes to the loop's exception handler, which logs it.
+    no other task. Its error goes to the loop's exception handler, which logs it. Leaving `async with` closes them.
+
+    Prefer this to a bare task: cancelling one that has failed already discards its error without a word.
 
     `awaited`: somebody awaits each task and handles its error, so it is not reported here.
     """
@@ -28,6 +31,17 @@ class BackgroundTasks:
 
     def __iter__(self) -> Iterator[asyncio.Future[Any]]:
         return iter(self._tasks)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a task has yet to end. One that has ended counts in `len` until the loop's next iteration."""
+        return not all(task.done() for task in self._tasks)
 
     def start(self, work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
         return self.add(asyncio.get_running_loop().create_task(work, name=name))
@@ -55,6 +69,22 @@ class BackgroundTasks:
         self._tasks.discard(task)
         if not self._awaited and not task.cancelled() and (error := task.exception()) is not None:
             task.get_loop().call_exception_handler({"message": "a background task failed", "exception": error, "future": task})
+
+
+def keep_running(stack: AsyncExitStack, work: Coroutine[Any, Any, object]) -> None:
+    """Run `work` in the background until the stack unwinds."""
+    stack.push_async_exit(tasks := BackgroundTasks())
+    tasks.start(work)
+
+
+async def run_together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Run each in a task, and wait for all. The first error cancels the others, and is raised as it is, not in a group."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        await asyncio.gather(*tasks)
+    except BaseException:
+        await cancel_all(tasks)
+        raise
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any] | None]) -> None:

@@ -21,7 +21,7 @@ from keelfs.base.bounded import Recent
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import keep_running
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import MIB, DataSettings, StoreLimits
@@ -116,7 +116,7 @@ def keep_session(meta: MetaClient, access: Access, stack: contextlib.AsyncExitSt
 
 def _follow_credentials(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
     if access.tls is not None:
-        stack.callback(asyncio.create_task(CertificateWatch(meta, access.tls, access.token).run()).cancel)
+        keep_running(stack, CertificateWatch(meta, access.tls, access.token).run())
 
 
 async def start_data_path(
@@ -188,7 +188,7 @@ async def start_background(
     attributes, wants_cache = (wrapper or files).attributes, bool(config.cache.limit_bytes)
     await stack.enter_async_context(warming(files, parts.data, attributes, wants_cache=wants_cache, learns=config.prefetch))
     if not read_only:
-        stack.push_async_callback(cancel_all, [asyncio.create_task(watch_owner(meta, parts.store, config.url.volume))])
+        keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
     if not read_only and meta.terms.read_write:
         stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks, keep_running
 from keelfs.client.assembly import group_seed, open_cache, open_store
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
@@ -58,7 +59,7 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
     meta = await MetaClient.connect(config.url, name, access=config.access, node=AUTO)
     stack.push_async_callback(meta.close)
     if config.access.tls is not None:
-        stack.callback(asyncio.create_task(CertificateWatch(meta, config.access.tls, config.access.token).run()).cancel)
+        keep_running(stack, CertificateWatch(meta, config.access.tls, config.access.token).run())
     volume = meta.settings
     prefix = volume.objects(config.url.volume).prefix
     store = await open_store(meta, prefix, None)
@@ -78,7 +79,5 @@ async def join(config: CacheConfig, stack: contextlib.AsyncExitStack) -> CacheGr
 
 
 async def _first_of(*events: asyncio.Event) -> None:
-    tasks = [asyncio.create_task(event.wait()) for event in events]
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in tasks:
-        task.cancel()
+    async with BackgroundTasks() as tasks:
+        await asyncio.wait([tasks.start(event.wait()) for event in events], return_when=asyncio.FIRST_COMPLETED)

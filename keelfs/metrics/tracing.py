@@ -19,6 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger, quiet_library
 from keelfs.base.printable import plain
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.statistics.operation_log import Filter, OperationLog
 
 try:
@@ -62,7 +63,8 @@ async def tracing(statistics: Statistics, from_s: float) -> AsyncIterator[None]:
     except ValueError as error:
         raise ClientError(f"cannot set up tracing: {error}; check the OTEL_* variables", exit_code=ExitCode.USAGE) from error
     spans = Spans(provider.get_tracer("keelfs", __version__))
-    following = asyncio.create_task(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")
+    following = BackgroundTasks()
+    following.start(OperationLog(statistics, Filter(from_s=from_s), spans.take).follow(), name="tracing")
     try:
         yield
     finally:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from keelfs.base.tasks import BackgroundTasks
+from keelfs.base.tasks import BackgroundTasks, run_together
 
 
 async def _fail() -> None:
@@ -66,3 +66,21 @@ async def test_cancelling_a_wait_cancels_no_task() -> None:
         await asyncio.wait_for(tasks.wait(), 0.01)
     assert not task.done()
     await tasks.close()
+
+
+async def test_a_task_that_has_ended_does_not_keep_the_next_from_starting() -> None:
+    tasks, seen = BackgroundTasks(), []
+
+    async def work() -> None:
+        seen.append(tasks.is_busy)
+        asyncio.get_running_loop().call_soon(lambda: seen.append(tasks.is_busy))  # before the task is removed
+
+    await tasks.start(work())
+    assert seen == [True, False]
+
+
+async def test_the_first_error_of_work_that_runs_together_ends_the_rest() -> None:
+    never: asyncio.Future[None] = asyncio.Future()
+    with pytest.raises(ValueError, match="boom"):
+        await run_together([asyncio.wait_for(never, None), _fail()])
+    assert never.cancelled()

@@ -84,7 +84,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
             log = RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True)
             log.begin_serving = lambda name: None
             made = Junctions(VolumeClient(top.one.meta, top.one.fs, top.one.fs), start, log)
-            stack.callback(lambda: made.volumes._watching and made.volumes._watching.cancel())
+            stack.callback(made.volumes._watching.cancel)
             return made
 
         yield Tree(top.one, inner, worker)

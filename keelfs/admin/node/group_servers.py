@@ -15,7 +15,7 @@ from keelfs.admin.node import group_directory
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState
@@ -68,13 +68,13 @@ class GroupServers:
     async def beside(self, server: Server) -> AsyncIterator[None]:
         """Keep the groups while the server runs. `close` must follow."""
         self._server, self._loop = server, asyncio.get_running_loop()
-        watching = asyncio.create_task(self._watch())
-        try:
-            yield
-            self._stops = True
-        finally:
-            self._ending.set()
-            await cancel_all([watching])
+        async with BackgroundTasks() as tasks:
+            tasks.start(self._watch())
+            try:
+                yield
+                self._stops = True
+            finally:
+                self._ending.set()
         self._interrupt()  # now, so that all groups hand over their leaderships at the same time
 
     def close(self) -> None:

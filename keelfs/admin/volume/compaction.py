@@ -17,7 +17,7 @@ from keelfs.admin.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.admin.volume.repacker import Repacker
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import run_together
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.compaction import ASKED
@@ -116,11 +116,7 @@ class Compaction:
                 await self._file(*found)
                 advance(self.report)
 
-        workers = [asyncio.create_task(work()) for _ in range(_FILES_AT_ONCE)]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            await cancel_all(workers)
+        await run_together(work() for _ in range(_FILES_AT_ONCE))
 
     async def _file(self, path: bytes, attr: Attr) -> None:
         chunk = 0

@@ -9,7 +9,6 @@ Rules
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -18,6 +17,7 @@ from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.data.compaction import BY_ITSELF
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import NewSlice
@@ -61,7 +61,7 @@ class BackgroundCompaction:
         self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self.gain = Gain()
 
     def written(self, ino: int, slices: Sequence[NewSlice], replaced_bytes: int) -> None:
@@ -86,9 +86,7 @@ class BackgroundCompaction:
 
     async def close(self) -> None:
         """Stop. The compaction under way may or may not take effect; both are correct."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._tasks.close()
 
     def _look(self, ino: int, file: _Written, extents: int, replaced_bytes: int) -> None:
         """Queue chunks that may be worth compacting, and reset their counters."""
@@ -101,8 +99,8 @@ class BackgroundCompaction:
             file.replaced_bytes = 0
         if not file.extents:
             del self._files[ino]
-        if self._due and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._work(), name="compaction")
+        if self._due and not self._tasks.is_busy:
+            self._tasks.start(self._work(), name="compaction")
 
     async def _work(self) -> None:
         if self._compactor is None:

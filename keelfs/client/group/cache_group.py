@@ -87,7 +87,7 @@ class CacheGroup:
         self.answers = Answers(data, settings, self.holdings, self.receiving, rights, self.memory)
         self._trailer = lru_cache(_TRAILERS_MAX)(self._proven_trailer)
         self._listener: Listener | None = None
-        self._starting: asyncio.Task[None] | None = None
+        self._starting = BackgroundTasks()
         self._offers = BackgroundTasks()
         self._is_behind = False  # the group is so far behind that writers leave blocks out
 
@@ -112,13 +112,13 @@ class CacheGroup:
                     return await self.start()
                 await asyncio.sleep(_LISTEN_AGAIN_S)
 
-        self._starting = asyncio.create_task(retry())
+        self._starting.start(retry())
 
     async def close(self) -> None:
         """Hand over the written blocks, and stop."""
         if self._offers:
             await asyncio.wait(self._offers, timeout=self.settings.deadline_s)
-        await cancel_all([*self._offers, self._starting])
+        await cancel_all([*self._offers, *self._starting])
         self.membership.leave()
         for part in (self._listener, self.holdings, self.peers, self.digests):
             if part is not None:

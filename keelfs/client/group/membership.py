@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.group.placement import Member, Placement
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.events import RECONNECTED
@@ -41,7 +42,7 @@ class GroupMembership:
         self.has_left = asyncio.Event()
         self._digest = 0
         self._changed = asyncio.Event()  # never stays set
-        self._joining: asyncio.Task[None] | None = None
+        self._joining = BackgroundTasks()
 
     def join(self, host: str, port: int) -> None:
         """Join now, and on each new stream."""
@@ -54,8 +55,7 @@ class GroupMembership:
         """Stop following. The service removes the member with its stream."""
         self._meta.events.group_changed.unsubscribe(self.take)
         self._meta.events.reset.unsubscribe(self._reset)
-        if self._joining is not None:
-            self._joining.cancel()
+        self._joining.cancel()
         self._set({})
         self.has_left.set()
 
@@ -88,9 +88,8 @@ class GroupMembership:
             _log.warning("the grant has changed, so this process leaves its cache group; start it again", group=self._name)
             self.leave()
             return
-        if self._joining is not None:
-            self._joining.cancel()
-        self._joining = asyncio.create_task(self._retry())
+        self._joining.cancel()
+        self._joining.start(self._retry())
 
     async def _retry(self) -> None:
         while True:

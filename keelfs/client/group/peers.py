@@ -14,7 +14,7 @@ from typing import Final
 from keelfs.base.buffers import Buffer
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import handshake, protocol
@@ -51,7 +51,7 @@ class Peers:
         self._loop = asyncio.get_running_loop()
         self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
         self._idle_count = 0
-        self._connecting: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
         self.peer_timeout = PeerTimeout(
             settings, self._loop.time, lambda one: self.blame(one, MemberUnfit("the store is faster"))
@@ -116,11 +116,11 @@ class Peers:
         pause_s = RetryPolicy(UNFIT_PAUSE_S if isinstance(error, MemberUnfit) else PAUSE_S, _PAUSE_MAX_S).delay_s(count)
         _log.warning("avoiding a member of the cache group", host=member.host, port=member.port, why=str(error))
         self._close_idle(member.key)
-        self.avoided[member.key] = asyncio.create_task(self._await_return(member, pause_s))
+        self.avoided[member.key] = self._tasks.start(self._await_return(member, pause_s))
 
     def connect_ahead(self) -> None:
         """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
-        self._connecting = asyncio.create_task(self._connect_to_new())
+        self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
         known: set[Member] = set()
@@ -140,7 +140,7 @@ class Peers:
         return True
 
     async def close(self) -> None:
-        await cancel_all([*self.avoided.values(), self._connecting])
+        await self._tasks.close()
         for key in list(self._idle):
             self._close_idle(key)
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all, result_of
+from keelfs.base.tasks import BackgroundTasks, cancel_all, result_of
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.junctions.homes import Homes
@@ -148,7 +148,7 @@ class AttachedVolumes:
         self._is_closed = False
         self._by_name = {self.top.name: self.top}
         self.log = log
-        self._watching: asyncio.Task[None] | None = None
+        self._watching = BackgroundTasks()
         log.restore(self)
 
     @property
@@ -287,7 +287,8 @@ class AttachedVolumes:
         self.log.begin_serving(volume.name)
         volume.opening = None
         self._close_idle()
-        self._watching = self._watching or asyncio.create_task(self._watch())
+        if not self._watching.is_busy:
+            self._watching.start(self._watch())
         return None
 
     def _idle(self) -> list[Volume]:
@@ -310,7 +311,6 @@ class AttachedVolumes:
         while self.open:
             await asyncio.sleep(_LOOK_S)
             self._close_idle()
-        self._watching = None
 
     def _close(self, volume: Volume) -> None:
         self.ending.add(client := self.open.pop(volume))
@@ -340,7 +340,7 @@ class AttachedVolumes:
         resumed = await asyncio.gather(*(self.client_of(self.named(one)) for one in self.log.unsaved()), return_exceptions=True)
         self.has_lost |= any(isinstance(one, BaseException) for one in resumed)
         self._is_closed = True
-        await cancel_all([*filter(None, (self._watching, *(one.opening for one in self._by_name.values())))])
+        await cancel_all([*self._watching, *(one.opening for one in self._by_name.values())])
         for volume in list(self.open):
             self._close(volume)
         await self._await_closing()

@@ -23,6 +23,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.dialer import Dialer, Found, NotFound
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
@@ -123,7 +124,9 @@ class Connector:
 
     async def _run(self, stream: ClientStream) -> None:
         """Serve this stream and its successors until `close`."""
-        reviews = [asyncio.create_task(self._review())] if self._dialer.placement.wish != LEADER else []
+        reviewing = BackgroundTasks()
+        if self._dialer.placement.wish != LEADER:
+            reviewing.start(self._review())
         try:
             while True:
                 answered = self._receiver.answered
@@ -142,8 +145,7 @@ class Connector:
             _log.exception("the metadata client has failed", url=str(self._url))
             self._give_up("the metadata client has failed; see the log")
         finally:
-            for review in reviews:
-                review.cancel()
+            reviewing.cancel()
             self._dialer.standby.close()
             await stream.close()
 

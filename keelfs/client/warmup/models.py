@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from keelfs.base.errors import FsError
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.loaders import Loader
@@ -50,6 +50,7 @@ class _Reading:
 class ModelPrefetch:
     def __init__(self, blocks: Blocks, loader: Loader) -> None:
         self._loader = loader
+        self._tasks = BackgroundTasks()
         self._blocks = blocks
         self._open: dict[int, _Reading] = {}
 
@@ -60,7 +61,7 @@ class ModelPrefetch:
         if reading.task is None and size <= PINNED_SHARE * self._loader.capacity_bytes:
             reading.missed.add(ref)
             if len(reading.missed) >= _MISSED_BLOCKS:
-                reading.task = asyncio.create_task(self._load(ino, size, reading))
+                reading.task = self._tasks.start(self._load(ino, size, reading))
 
     def is_over(self, ino: int) -> bool:
         """Whether further misses of an open file change nothing."""
@@ -73,8 +74,8 @@ class ModelPrefetch:
             reading.task.cancel()
 
     async def close(self) -> None:
-        readings, self._open = self._open, {}
-        await cancel_all(one.task for one in readings.values())
+        self._open.clear()
+        await self._tasks.close()
 
     async def _load(self, ino: int, size: int, reading: _Reading) -> None:
         with contextlib.suppress(FsError, ObjectMissing):  # the reader gets its own error

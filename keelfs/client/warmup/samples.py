@@ -23,7 +23,7 @@ from typing import Final
 from keelfs.base.bounded import Recent
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import parse, size_of
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.files.listings import page_request
@@ -97,7 +97,7 @@ class SamplePrefetch:
         self._misses = 0
         self._missed_s = -math.inf
         self._loaded_bytes = 0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
 
     def missed(self, directory: int, ino: int) -> None:
         """A read of a small file waits for a block that is not cached."""
@@ -114,11 +114,11 @@ class SamplePrefetch:
         self._missed_s = now_s
         if last is not None and self._misses >= MISSES_MIN:
             self._waiting.append((directory, ino))
-            if self._task is None or self._task.done():
-                self._task = asyncio.create_task(self._work())
+            if not self._tasks.is_busy:
+                self._tasks.start(self._work())
 
     async def close(self) -> None:
-        await cancel_all([self._task])
+        await self._tasks.close()
 
     @property
     def _is_wanted(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import errno
 import os
@@ -11,6 +10,7 @@ from typing import Final
 
 from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import keep_running
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.files.permission import is_lent_root
 from keelfs.client.filesystem import FileSystem
@@ -86,7 +86,7 @@ async def warming(
             disk = DiskLoader(cache, source, settings, clock)
             stack.push_async_callback(disk.close)
             answers.disk = DiskWarmer(blocks, disk, files.root)
-            stack.callback(asyncio.create_task(answers.disk.keep_sweeping(clock)).cancel)
+            keep_running(stack, answers.disk.keep_sweeping(clock))
             if learns:
                 data.observer = learning = Learning(files.cache.meta, blocks, group_prefetch or disk, settings, clock)
                 stack.push_async_callback(learning.close)

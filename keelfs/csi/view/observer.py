@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api
 from keelfs.csi.informer import Informer
@@ -34,7 +35,7 @@ class Observer:
         self._api = api
         self._clock = clock
         self._followed: dict[str, Informer[Any]] = {}  # by field of Records
-        self._following: asyncio.Task[None] | None = None
+        self._following = BackgroundTasks()
         self._visited_s = 0.0
         self._listed_by_s = 0.0  # on the loop's clock
         self._surveys: dict[frozenset[records.Limit], tuple[Survey, float]] = {}  # with the end of their freshness
@@ -47,9 +48,9 @@ class Observer:
         """Call this first in each visit. Raises ClientError if not everything is listed within `patience_s`."""
         now_s = asyncio.get_running_loop().time()
         self._visited_s = self._clock()
-        if self._following is None or self._following.done():
+        if not self._following.is_busy:
             self._followed = self._everything()
-            self._following = asyncio.create_task(self._follow())
+            self._following.start(self._follow())
             self._listed_by_s = now_s + _LISTING_S
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(min(self._listed_by_s, now_s + patience_s)):
