@@ -215,6 +215,7 @@ class FileSystem:
         self._idle.send_all()
         await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
+        self.cache.reservation.close()
         await self.cache.settled()
         try:
             await self._settle(self.root)

@@ -139,6 +139,18 @@ async def test_room_that_nobody_uses_is_returned() -> None:
     assert not mounted.clock.timers
 
 
+async def test_a_closed_file_system_returns_no_room_any_more() -> None:
+    """The request would fail on the closed session, and leave a warning in the log."""
+    mounted = Mounted(64 << 20)
+    await mounted.write(await mounted.open(b"f"), 0, UNIT)
+    await mounted.fs.close()
+    before = mounted.meta.counts["return_room"]
+    for _ in range(3):
+        mounted.clock.advance(IDLE_S)
+        await mounted.fs.cache.settled()
+    assert mounted.meta.counts["return_room"] == before
+
+
 async def test_while_others_return_room_it_is_asked_again() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")

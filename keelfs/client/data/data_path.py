@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from keelfs.base.clock import Clock, LoopClock, Timer
+from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.workers import Workers
@@ -101,7 +101,7 @@ class StoreDataPath:
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
-        self._timer: Timer | None = None
+        self._alarm = Alarm(self._tick, self._clock)
 
     def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
         """The parts that fill the caches (warmup/serving.py)."""
@@ -131,8 +131,7 @@ class StoreDataPath:
     async def close(self) -> int:
         """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of
         such files."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._alarm.close()
         await self._compaction.close()
         files = list(self._files.values())
         for file in files:
@@ -174,8 +173,8 @@ class StoreDataPath:
     def _dirtied(self, file: StoredFile) -> None:
         self._due_s.pop(file, None)
         self._due_s[file] = self._clock.time() + self._settings.flush_after_s
-        if self._timer is None:
-            self._timer = self._clock.call_later(_TICK_S, self._tick)
+        if not self._alarm.is_set:
+            self._alarm.set(_TICK_S)
 
     def _pressed(self) -> None:
         """The buffer is full and nothing is being uploaded: flush the oldest file."""
@@ -225,7 +224,6 @@ class StoreDataPath:
     # background flushes
 
     def _tick(self) -> None:
-        self._timer = None
         now_s = self._clock.time()
         for file, due_s in list(self._due_s.items()):
             if not file.dirty:
@@ -233,7 +231,7 @@ class StoreDataPath:
             elif due_s <= now_s and file not in self._flushing:
                 self._flush_in_background(file)
         if self._due_s:
-            self._timer = self._clock.call_later(_TICK_S, self._tick)
+            self._alarm.set(_TICK_S)
 
     def _flush_in_background(self, file: StoredFile) -> None:
         task = asyncio.get_running_loop().create_task(self._try_flush(file))

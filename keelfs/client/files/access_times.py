@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from keelfs.base.clock import Alarm
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.attr import NS, Attr, times_of, with_atime
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -39,7 +40,7 @@ class AccessTimes:
         self._strict = policy == STRICTATIME
         self._read: dict[int, None] = {}
         self._last_ns = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._alarm = Alarm(self._send)
         self._reporting = BackgroundTasks(awaited=True)
         self.counted = policy != NOATIME
 
@@ -62,8 +63,8 @@ class AccessTimes:
         self._read[ino] = None
         if len(self._read) >= BATCH_MAX:
             self._send()
-        elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(BATCH_S, self._send)
+        elif not self._alarm.is_set:
+            self._alarm.set(BATCH_S)
 
     def note_unasked(self, ino: int) -> None:
         """The file was read without a READ from the kernel. Only a READ makes the kernel drop its cached access time, so this
@@ -92,9 +93,7 @@ class AccessTimes:
             asyncio.get_running_loop().call_later(CLOSE_S, task.cancel)
 
     def _send(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._alarm.cancel()
         reads = pb.NoteReads(inodes=self._read, atime_ns=self._last_ns)
         self._read = {}
         self._reporting.add(self._cache.run_in_background(self._send_reads(reads), "reporting access times"))

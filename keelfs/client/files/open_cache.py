@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from keelfs.base.bounded import Recent
+from keelfs.base.clock import Alarm
 from keelfs.client.files.open_files import OpenFile
 from keelfs.objects.slices import ChunkMap
 
@@ -58,7 +59,7 @@ class LateHolds:
     def __init__(self, after_s: float) -> None:
         self.on_due: Callable[[OpenFile], asyncio.Task[object]]  # starts the request for a file
         self._after_s = after_s
-        self._timer: asyncio.TimerHandle | None = None
+        self._alarm = Alarm(self._tick)
         self._due: list[OpenFile] = []
         self.files: dict[OpenFile, asyncio.Task[object] | None] = {}  # with the request, once it is sent
         self.removals = 0  # such changes that are under way
@@ -79,12 +80,13 @@ class LateHolds:
         self.files.setdefault(file)
         if not self._after_s:
             self.report()
-        elif self._timer is None:
+        elif not self._alarm.is_set:
             self._wait_for([file])
 
     def _wait_for(self, files: list[OpenFile]) -> None:
         self._due = files
-        self._timer = asyncio.get_running_loop().call_later(self._after_s / 2, self._tick) if files else None
+        if files:
+            self._alarm.set(self._after_s / 2)
 
     def _tick(self) -> None:
         """Report the files that have been open since the last tick. A busy reader always has some file open."""
@@ -99,9 +101,7 @@ class LateHolds:
 
     def report(self) -> None:
         """Send the requests now."""
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._alarm.cancel()
         for file in [file for file, task in self.files.items() if task is None]:
             self.files[file] = self.on_due(file)
 

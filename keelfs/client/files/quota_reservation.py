@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import BoundedMap
-from keelfs.base.clock import Clock, LoopClock
+from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.client.attr import Attr, data_bytes_of, parent_of, size_of
@@ -97,7 +97,7 @@ class QuotaReservation:
         self._covers: dict[int, Cover] = {}
         self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # those that use quota and have no answer yet
         self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # while it is unfinished: its answers, with their inodes
-        self._ticking = False
+        self._alarm = Alarm(self._tick, clock)
         self.limited = meta.attachment.limited
         self.run_in_background: Callable[[Awaitable[object], str], object] = lambda work, what: None
         self.attr_of: Callable[[int], Attr | None] = lambda ino: None
@@ -196,7 +196,7 @@ class QuotaReservation:
             if pool.number:
                 self._cover(file, pool)
             return pool, False
-        self._watch()
+        self._alarm.set(IDLE_S)
         return pool, response.count < least
 
     def _add_grant(self, response: pb.Response) -> Pool:
@@ -267,7 +267,7 @@ class QuotaReservation:
         cover = self._covers.pop(ino, None)
         if cover is not None:
             cover.pool.idle += cover.held
-            self._watch()
+            self._alarm.set(IDLE_S)
 
     # --- directories --------------------------------------------------------------------------------------------------
 
@@ -347,18 +347,16 @@ class QuotaReservation:
         returning = pb.Request(return_room=pb.ReturnRoom(pool=number, bytes=size, grants=grants))
         self.run_in_background(self._meta.read(returning), "returning reserved quota")
 
-    def _watch(self) -> None:
-        if not self._ticking:
-            self._ticking = True
-            self._time.call_later(IDLE_S, self._tick)
+    def close(self) -> None:
+        """Stop returning idle reservations. The session's end returns them all."""
+        self._alarm.close()
 
     def _tick(self) -> None:
-        self._ticking = False
         for pool in self._pools.values():
             if pool.number and pool.idle:
                 if pool.used:
                     pool.used = False
-                    self._watch()
+                    self._alarm.set(IDLE_S)
                 else:
                     self._return(pool.number, pool)
 

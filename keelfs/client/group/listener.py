@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from keelfs.base import descriptor_limit
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
@@ -72,13 +73,12 @@ class Listener:
         self._strangers: dict[asyncio.Task[Any], None] = {}
         self._members: dict[asyncio.Task[Any], None] = {}  # least recently used first
         self._tasks = BackgroundTasks()
-        self._pause: asyncio.TimerHandle | None = None
+        self._pause = Alarm(self._listen)
         sock.setblocking(False)
         self._listen()
 
     async def close(self) -> None:
-        if self._pause is not None:
-            self._pause.cancel()
+        self._pause.close()
         self._loop.remove_reader(self._sock.fileno())
         self._sock.close()
         await asyncio.sleep(0)  # a task that has not begun would not close its connection
@@ -99,7 +99,7 @@ class Listener:
                 continue
             except OSError:  # no descriptor is left
                 self._loop.remove_reader(self._sock.fileno())
-                self._pause = self._loop.call_later(_ACCEPT_PAUSE_S, self._listen)
+                self._pause.set(_ACCEPT_PAUSE_S)
                 return
             self._tasks.start(self._serve(Channel(sock, self._threads, self._settings.silence_s)))
 

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Final
 
-from keelfs.base.clock import Clock, Timer
+from keelfs.base.clock import Alarm, Clock
 from keelfs.base.log import get_logger
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
@@ -53,14 +53,13 @@ class FrameReceiver:
         self._sender = sender
         self._dialer = dialer
         self._events = events
-        self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None
         self._outcome: asyncio.Future[StreamEnded | Found] | None = None
         self._pulse = Pulse()
         self._acknowledger = Acknowledger(sender.write, events)
         self._probe: asyncio.Task[None] | None = None
-        self._tick_timer: Timer | None = None
+        self._ticks = Alarm(self._tick, clock)
         self._rest_s = _REST_S
         self._piggyback = b""  # a serialized ClientFrame, which becomes part of the next renewal
         self._held: list[pb.ServerFrame] = []  # the first one has answers that arrived after a resting lease was over
@@ -70,7 +69,7 @@ class FrameReceiver:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
         self._rest_s = min(_REST_S, found.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
-        self._tick_in(TICK_S)
+        self._ticks.reset(TICK_S)
 
     def drop_lease(self) -> None:
         """The caller is about to reset the caches, and nothing fills them until the next stream."""
@@ -112,8 +111,7 @@ class FrameReceiver:
         return True
 
     def close(self) -> None:
-        if self._tick_timer is not None:
-            self._tick_timer.cancel()
+        self._ticks.close()
 
     # client_stream.Receiver
 
@@ -199,7 +197,7 @@ class FrameReceiver:
     def _must_wait(self, now_s: float) -> bool:
         """The caches are about to be used. Renews the lease if that is due, and returns whether the use has to wait for it."""
         if self.connected and self._renew():
-            self._tick_in(TICK_S)
+            self._ticks.reset(TICK_S)
         return self.lease.is_over(now_s) and self._is_resting()
 
     def _is_resting(self) -> bool:
@@ -240,19 +238,14 @@ class FrameReceiver:
 
     # a stream that may be dead
 
-    def _tick_in(self, delay_s: float) -> None:
-        if self._tick_timer is not None:
-            self._tick_timer.cancel()
-        self._tick_timer = self._clock.call_later(delay_s, self._tick)
-
     def _tick(self) -> None:
         """Renew the lease, and check whether the server still answers."""
         if self._is_resting() and (overdue_s := self.lease.overdue_s(lease_time())) >= 0:
             rest_s = min(self._rest_s, _REST_WAITING_S if self._session.unanswered else _REST_S) - overdue_s
             if rest_s > TICK_S:
-                self._tick_in(rest_s)
+                self._ticks.reset(rest_s)
                 return
-        self._tick_in(TICK_S)
+        self._ticks.reset(TICK_S)
         stream = self._stream
         if stream is None:
             return

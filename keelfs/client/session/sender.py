@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from keelfs.base.clock import Clock, Timer
+from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import FsError
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.cache_lease import lease_time
@@ -55,9 +55,9 @@ class RequestSender:
         self._all_answered: asyncio.Future[None] | None = None
         self._hold_back_timer: asyncio.TimerHandle | None = None
         self._write_back_timer: asyncio.TimerHandle | None = None
-        self._release_timer: Timer | None = None
-        self._deadline_timer: Timer | None = None
-        self._heartbeat_timer: Timer | None = None
+        self._releases = Alarm(self._send_releases, clock)
+        self._deadlines = Alarm(self._pass_deadlines, clock)
+        self._heartbeats = Alarm(self._heartbeat, clock)
 
     # requests. Their futures raise FsError.
 
@@ -112,8 +112,8 @@ class RequestSender:
     def release(self, ino: int) -> None:
         """Drop a reference. After the last one the server is told, with the next frame or after RELEASE_WAIT_S."""
         self._session.release(ino)
-        if self._release_timer is None and self._session.has_releases:
-            self._release_timer = self._clock.call_later(RELEASE_WAIT_S, self._send_releases)
+        if not self._releases.is_set and self._session.has_releases:
+            self._releases.set(RELEASE_WAIT_S)
 
     # frames without requests
 
@@ -141,8 +141,7 @@ class RequestSender:
         """Apply the grant's terms, and keep the session from expiring."""
         self._terms = attachment.terms if attachment.terms.restricts else None
         self._heartbeat_s = attachment.ttl_s / HEARTBEATS_PER_TTL
-        if self._heartbeat_timer is None:
-            self._heartbeat_timer = self._clock.call_later(self._heartbeat_s, self._heartbeat)
+        self._heartbeats.set(self._heartbeat_s)
 
     def answered(self) -> None:
         """The session has taken responses."""
@@ -166,9 +165,8 @@ class RequestSender:
         self.wake()
 
     def close(self) -> None:
-        for timer in (self._heartbeat_timer, self._release_timer, self._deadline_timer):
-            if timer is not None:
-                timer.cancel()
+        for alarm in (self._heartbeats, self._releases, self._deadlines):
+            alarm.close()
 
     def wake(self) -> None:
         """Send what is queued, in the event loop's next iteration."""
@@ -206,19 +204,17 @@ class RequestSender:
             self.wake()
 
     def _deadline(self, timeout_s: float) -> float:
-        if self._deadline_timer is None:
-            self._deadline_timer = self._clock.call_later(min(1.0, timeout_s / 2), self._pass_deadlines)
+        if not self._deadlines.is_set:
+            self._deadlines.set(min(1.0, timeout_s / 2))
         return self._clock.time() + timeout_s
 
     def _pass_deadlines(self) -> None:
-        self._deadline_timer = None
         self._session.pass_deadlines(self._clock.time())
         if self._session.unanswered:
             shortest = min(t for t in (self._timeouts.read_s, self._timeouts.change_s) if t is not None)
-            self._deadline_timer = self._clock.call_later(min(1.0, shortest / 2), self._pass_deadlines)
+            self._deadlines.set(min(1.0, shortest / 2))
 
     def _send_releases(self) -> None:
-        self._release_timer = None
         if not self._session.has_releases:
             self._release_tries = 0
             return
@@ -227,7 +223,7 @@ class RequestSender:
             self._session.force_releases()
         self._frame_due = True
         self.wake()
-        self._release_timer = self._clock.call_later(RELEASE_WAIT_S, self._send_releases)
+        self._releases.set(RELEASE_WAIT_S)
 
     def _heartbeat(self) -> None:
         """Send a frame if none was sent since the last call. This also keeps the server's acked_seq up to date."""
@@ -235,4 +231,4 @@ class RequestSender:
             self._frame_due = True
             self.wake()
         self._sent_since_heartbeat = False
-        self._heartbeat_timer = self._clock.call_later(self._heartbeat_s, self._heartbeat)
+        self._heartbeats.set(self._heartbeat_s)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.chance import CHANCE
-from keelfs.base.clock import Clock, LoopClock, Timer
+from keelfs.base.clock import Alarm, Clock
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.files.set_aside import SetAsideList
@@ -110,26 +110,21 @@ class Reporter:
 
     def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = CHANCE.random) -> None:
         self._statistics = statistics
-        self._clock = clock or LoopClock()
         self._chance = chance
-        self._timer: Timer
-        statistics.meta.events.stream_started.subscribe(self._send_again)
+        self._alarm = Alarm(self._send, clock)
+        statistics.meta.events.stream_started.subscribe(self._send)
         self._send()
 
     def close(self) -> None:
-        self._statistics.meta.events.stream_started.unsubscribe(self._send_again)
+        self._statistics.meta.events.stream_started.unsubscribe(self._send)
         self._statistics.meta.sender.final_frame = self._frame().SerializeToString()
-        self._timer.cancel()
+        self._alarm.close()
 
     def _frame(self) -> pb.ClientFrame:
         return pb.ClientFrame(report=self._statistics.report().SerializeToString())
 
-    def _send_again(self) -> None:
-        self._timer.cancel()
-        self._send()
-
     def _send(self) -> None:
         statistics = self._statistics
-        self._timer = self._clock.call_later(INTERVAL_S * (1 - _JITTER * self._chance()), self._send)
+        self._alarm.reset(INTERVAL_S * (1 - _JITTER * self._chance()))
         statistics.requests.next_period()
         statistics.meta.receiver.piggyback(self._frame())
