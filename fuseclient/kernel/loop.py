@@ -4,14 +4,7 @@ A result that is available at once is sent at once, also that of a coroutine tha
 answered when it is done, in any order. No request can stop the loop: a refusal is sent as its errno, and anything unexpected is
 logged and sent as EIO.
 
-A caller that is killed while it waits gets EINTR, and the operation continues without it. A change has CHANGE_GRACE_S to
-complete first, since the kernel keeps the directory locked until it is answered. unseen.py cleans up when it completes later.
-Other signals do not end a wait (callers.py says why), except that for a lock: it is cancelled, and ends with EINTR or with the
-lock. Other operations are cancelled only when serving ends.
-
-A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been away for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
-INTERRUPT for direct I/O either, so the same timer also releases its killed callers.
+A caller that is killed while it waits is released (waiting.py), and the operation continues without it.
 
 Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
 
@@ -23,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
 import errno
 import functools
 import io
@@ -32,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from mmap import mmap
 from time import monotonic
 from types import CoroutineType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from keelfs.base import eager
 from keelfs.base.buffers import Buffer
@@ -45,9 +37,7 @@ from keelfs.client.statistics.meter import Lane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
-from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.codec import ProtocolError
-from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
     DriverOptions,
@@ -59,17 +49,13 @@ from keelfs.fuseclient.kernel.negotiation import (
 )
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, kept_name, routes
+from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
 
 BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
-CHANGE_GRACE_S: Final = 2.0
-EXIT_GRACE_S: Final = 5.0
-_LOOK_AGAIN_S: Final = 0.25
-_LOOK_FOR_EXITS_S: Final = 1.0
-_UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
 _ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
 _REPEATABLE: Final = _ASKS_ATTRIBUTES | {Opcode.LOOKUP, Opcode.READDIRPLUS}
 #: The kernel caches pages or ACLs of the request's inode. It creates them before the request, and keeps some after an error.
@@ -85,34 +71,8 @@ _DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
-_DROP_NAMES_AT_EINTR: Final = frozenset({Opcode.LOOKUP, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2})
-_SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
-
-
-class Attempt(enum.Enum):
-    """A request is repeated if a change makes its result outdated while it waits. That happens once, or a file that changes
-    all the time would starve it."""
-
-    FIRST = enum.auto()
-    OUTDATED = enum.auto()  # a read whose pages a drop has skipped: it will be repeated
-    REPEATED = enum.auto()
-
-
 _OUTDATED: Final = Attempt.OUTDATED  # the lookup in the class is slow
-
-
-class Pending(NamedTuple):
-    """A request whose result is awaited."""
-
-    future: asyncio.Future[Any]
-    route: Route
-    ino: int
-    request: Any
-    caller: Caller
-    port: Port
-    tick: int  # of the notifier's `invalidated`, when the wait began
-    omitted_tick: int  # of its omitted invalidations
-    attempt: Attempt = Attempt.FIRST
+_SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
 
 
 class _AtOnce(list[Buffer]):
@@ -155,16 +115,15 @@ class KernelDriver:
             Opcode.BATCH_FORGET: self._on_batch_forget,
             Opcode.INTERRUPT: self._on_interrupt,
             Opcode.DESTROY: self._on_destroy,
-            Opcode.NOTIFY_REPLY: self._ignore,
+            Opcode.NOTIFY_REPLY: lambda header: None,
         }
         self._root = self._port.root
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
         self._notifier.blockers = self._blockers
-        self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
+        self._callers = CallerWatch(self._pending, self._port, self._leave)
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
-        self._watching_exits = False
         self._failures = 0
         self._malformed = 0
         self._interrupted = 0
@@ -200,6 +159,7 @@ class KernelDriver:
             await self._ended
         finally:
             self._loop.remove_reader(self._fd)
+            self._callers.close()
             await self._wind_up()
 
     async def stop(self) -> None:
@@ -361,9 +321,8 @@ class KernelDriver:
             self._complete(unique, pending)
             return
         self._pending[unique] = pending
-        if not self._watching_exits and route.opcode in _UNINTERRUPTED:
-            self._watching_exits = True
-            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
+        if route.opcode in UNINTERRUPTED and not self._callers.exits.is_set:
+            self._callers.watch_exits()
         future.add_done_callback(functools.partial(self._on_done, unique))
         if route.opcode in _ASKS_ATTRIBUTES:
             self._invalid.begin_wait(ino)
@@ -378,18 +337,7 @@ class KernelDriver:
             return
         left = self._left.pop(unique, None)
         if left is not None:
-            self._end_unseen(left)
-
-    def _end_unseen(self, left: Pending) -> None:
-        """An operation completed after its caller was released with EINTR. Failures are only logged."""
-        future, route, ino, request, _, port, *_ = left
-        try:
-            unseen.succeeded(port, route.opcode, ino, future.result())
-        except (asyncio.CancelledError, FsError) as failure:
-            log.debug("%s failed after its caller was interrupted: %s", route.opcode.name, failure)
-        except Exception:
-            log.exception("%s failed after its caller was interrupted", route.opcode.name)
-        unseen.ended(port, route.opcode, ino, request)
+            unseen.completed(left)
 
     def _complete(self, unique: int, pending: Pending) -> None:
         future, route, ino, request, caller, port, tick, omitted_tick, attempt = pending
@@ -595,19 +543,7 @@ class KernelDriver:
         if pending is not None and pending.route.on_signal is OnSignal.CANCELS:
             self._interrupted += 1
             pending.future.cancel()
-        self._leave_if_dying(unique, round(CHANGE_GRACE_S / _LOOK_AGAIN_S))
-
-    def _leave_if_dying(self, unique: int, looks: int) -> None:
-        """Release a caller that is being killed. The kernel interrupts a request only once, perhaps for a harmless signal, so
-        check again while it waits. `looks`: the number of further checks for which a dying caller still waits for a change."""
-        pending = self._pending.get(unique)
-        if pending is None:
-            return
-        dying = is_dying(pending.caller.pid)
-        if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
-            self._leave(unique, KEEPS_NAME if pending.route.opcode in _DROP_NAMES_AT_EINTR else errno.EINTR)
-        elif self._ended is not None and not self._ended.done():
-            self._loop.call_later(_LOOK_AGAIN_S, self._leave_if_dying, unique, looks - dying)
+        self._callers.interrupted(unique)
 
     def _leave(self, unique: int, code: int) -> None:
         self._left[unique] = self._pending.pop(unique)
@@ -616,31 +552,9 @@ class KernelDriver:
         if self._meter is not None:
             self._meter.end(unique, monotonic(), None, code)
 
-    def _look_for_exits(self) -> None:
-        """Release the callers that the kernel cannot interrupt. Data that they have written is stored later."""
-        now_s, is_cut_off = monotonic(), self._port.operations.is_cut_off()
-        waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in _UNINTERRUPTED}
-        seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
-        dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
-        for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
-            _, route, _, request, caller, *_ = waiting[unique]
-            pid = caller.pid
-            if route.opcode == Opcode.FLUSH:
-                is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
-            else:
-                is_gone = bool(request.flags & os.O_DIRECT) and dying(pid)
-            if is_gone:
-                self._leave(unique, errno.EINTR)
-        self._watching_exits = bool(waiting) and self._ended is not None and not self._ended.done()
-        if self._watching_exits:
-            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
-
     def _on_destroy(self, header: codec.Header) -> None:
         os.write(self._fd, replies.done(header.unique))
         self._end(None)
-
-    def _ignore(self, header: codec.Header) -> None:
-        pass
 
 
 def request_name(opcode: Opcode) -> str:

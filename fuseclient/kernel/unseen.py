@@ -7,12 +7,18 @@ is closed.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from keelfs.base.errors import FsError
+from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import Port, close_created, close_directory, close_file
+from keelfs.fuseclient.kernel.waiting import Pending
+
+log = get_logger(__name__)
 
 _CLOSE: Final[dict[int, Callable[[Port, int, Any], None]]] = {
     Opcode.OPEN: close_file,
@@ -78,3 +84,15 @@ def ended(port: Port, opcode: int, ino: int, request: Any) -> None:
     forget = _FORGET.get(opcode)
     if forget is not None:
         forget(port, ino, request)
+
+
+def completed(left: Pending) -> None:
+    """Clean up after an operation whose caller was released with EINTR. Failures are only logged."""
+    future, route, ino, request, _, port, *_ = left
+    try:
+        succeeded(port, route.opcode, ino, future.result())
+    except (asyncio.CancelledError, FsError) as failure:
+        log.debug("%s failed after its caller was interrupted: %s", route.opcode.name, failure)
+    except Exception:
+        log.exception("%s failed after its caller was interrupted", route.opcode.name)
+    ended(port, route.opcode, ino, request)

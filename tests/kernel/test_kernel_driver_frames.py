@@ -246,7 +246,7 @@ async def test_no_failed_lookup_takes_a_name_from_the_kernel(
 
 async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
     dying: set[int] = set()
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: pid in dying)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: pid in dying)
     unique = await kernel.tell(Opcode.LOOKUP, 1, b"hanglookup\0", pid=4242)
     await kernel.tell(Opcode.INTERRUPT, 0, struct.pack("<Q", unique), unique=unique + 1)
     assert (await kernel.ask(Opcode.STATFS))[0] == 0
@@ -262,7 +262,7 @@ async def test_a_caller_that_dies_is_let_go(kernel: FakeKernel, monkeypatch: pyt
 
 
 async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.mkdir = lambda *_: gate  # type: ignore[method-assign,assignment]
     unique = await kernel.tell(Opcode.MKDIR, 1, struct.pack("<II", 0o755, 0) + b"d\0")
@@ -276,8 +276,8 @@ async def test_a_change_is_waited_for_by_a_dying_caller(kernel: FakeKernel, monk
 async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_dying", lambda pid: True)
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.CHANGE_GRACE_S", 0.25)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_dying", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.CHANGE_GRACE_S", 0.25)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.create = lambda *_: gate  # type: ignore[method-assign,assignment]
     unique = await kernel.tell(Opcode.CREATE, 1, struct.pack("<IIII", os.O_WRONLY, 0o644, 0, 0) + b"f\0")
@@ -297,9 +297,9 @@ async def test_a_change_that_takes_too_long_is_left_and_what_it_opened_is_closed
 async def test_a_program_that_has_exited_waits_for_its_data_unless_the_service_is_away(
     kernel: FakeKernel, monkeypatch: pytest.MonkeyPatch, cut_off: bool
 ) -> None:
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.is_exiting", lambda pid: True)
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop.EXIT_GRACE_S", 0.01)
-    monkeypatch.setattr("keelfs.fuseclient.kernel.loop._LOOK_FOR_EXITS_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.is_exiting", lambda pid: True)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting.EXIT_GRACE_S", 0.01)
+    monkeypatch.setattr("keelfs.fuseclient.kernel.waiting._LOOK_FOR_EXITS_S", 0.01)
     gate: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     kernel.toy.flush = lambda *_: gate  # type: ignore[method-assign,assignment]
     kernel.toy.cut_off = cut_off
