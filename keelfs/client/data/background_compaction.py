@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Clock
@@ -44,20 +44,20 @@ class _Written:
     replaced_bytes: int = 0
 
 
-class BackgroundCompaction:
-    """See the module docstring. `make` creates the compactor when first needed. `compacted(ino)` is called after a success."""
+class CompactedFiles(Protocol):
+    """The data path whose files are compacted."""
 
-    def __init__(
-        self,
-        make: Callable[[Callable[[int], Awaitable[None]]], Compactor],
-        clock: Clock,
-        busy: Callable[[], bool],
-        compacted: Callable[[int], None],
-    ) -> None:
-        self._make = make
+    def compactor(self, pace: Callable[[int], Awaitable[None]], /) -> Compactor: ...
+    def writers_wait(self) -> bool: ...
+    def compacted(self, ino: int) -> None: ...
+
+
+class BackgroundCompaction:
+    """See the module docstring."""
+
+    def __init__(self, path: CompactedFiles, clock: Clock) -> None:
+        self._path = path
         self._clock = clock
-        self._busy = busy
-        self._compacted = compacted
         self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
@@ -104,7 +104,7 @@ class BackgroundCompaction:
 
     async def _work(self) -> None:
         if self._compactor is None:
-            self._compactor = self._make(self._pace)
+            self._compactor = self._path.compactor(self._pace)
         while self._due:
             ino, chunk = next(iter(self._due))
             del self._due[ino, chunk]
@@ -119,9 +119,9 @@ class BackgroundCompaction:
                 continue
             if gain.copied_bytes:
                 self.gain = self.gain.plus(gain)
-                self._compacted(ino)
+                self._path.compacted(ino)
 
     async def _pace(self, copied_bytes: int) -> None:
         await self._clock.sleep(copied_bytes / RATE_BYTES_S)
-        while self._busy():
+        while self._path.writers_wait():
             await self._clock.sleep(_BUSY_S)

@@ -94,9 +94,7 @@ class StoreDataPath:
             shares=shares,
         )
         self.compacts = True  # in the background
-        self._compaction = BackgroundCompaction(
-            self.compactor, self._clock, lambda: self.transfers.budget.over, self._compacted
-        )
+        self._compaction = BackgroundCompaction(self, self._clock)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
@@ -213,10 +211,13 @@ class StoreDataPath:
 
     async def _relieve(self, ino: int, chunk: int) -> bool:
         has_changed = await self.compactor().relieve(ino, chunk)
-        self._compacted(ino)
+        self.compacted(ino)
         return has_changed
 
-    def _compacted(self, ino: int) -> None:
+    def writers_wait(self) -> bool:
+        return self.transfers.budget.over
+
+    def compacted(self, ino: int) -> None:
         file = self._files.get(ino)
         if file is not None:
             file.forget_maps()
