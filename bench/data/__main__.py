@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.data import tables
-from bench.data.experiment import CASES, JUICEFS, KEELFS, LARGE, LOCKED, SPLIT, STREAMS, Experiment, Samples
+from bench.data.experiment import CASES, JUICEFS, KEELFS, LARGE, LOCKED, STREAMS, Experiment, Samples
 from bench.models.figures import table
 from bench.models.site import Settings, running
 from bench.programs import BenchError, interleaved
@@ -24,7 +24,7 @@ from jepsen.errors import HarnessError
 from jepsen.network import why_not
 from keelfs.fuseclient.kernel.mount import PAGES_LIMIT
 
-PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), SPLIT, LARGE, "streams")
+PARTS: Final = (*CASES, *(f"lock-{case}" for case in tables.LOCK_GOALS), LARGE, "streams")
 _BENCH: Final = Path(__file__).resolve().parents[1]
 
 
@@ -78,11 +78,10 @@ def measure(options: argparse.Namespace) -> tuple[Samples, str]:
                 experiment.turn(systems[name], cases)
         wanted = {
             LOCKED: {case for case in CASES if f"lock-{case}" in options.parts},
-            SPLIT: {"cold", "cached"} if SPLIT in options.parts else set(),
             LARGE: {"cached"} if LARGE in options.parts and PAGES_LIMIT.exists() else set(),
         }
         if names := [name for name in wanted if wanted[name]]:
-            with experiment.locked(options.buffer_mib) as systems:
+            with experiment.locked() as systems:
                 for _, name in interleaved(names, options.rounds):
                     experiment.turn(systems[name], wanted[name])
         if "streams" in options.parts:

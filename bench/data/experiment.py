@@ -28,9 +28,7 @@ from keelfs.fuseclient.kernel.negotiation import MAX_READ_BYTES, PAGE_BYTES
 
 KEELFS, JUICEFS = "keelfs", "juicefs"
 LOCKED: Final = "lock"  # KeelFS on a store with TLS, with lock_time.c
-SPLIT: Final = "processes"  # the same, with data processes
 LARGE: Final = "large"  # LOCKED, with READs of 4 MiB
-PROCESSES: Final = 2
 CASES: Final = ("write", "cold", "uncached", "random", "cached", "single")
 STREAMS: Final = 4
 SHARD_STREAMS: Final = (16, 64)
@@ -69,18 +67,13 @@ class Experiment:
         return title, System(JUICEFS, partial(mount, [STORE]), self._site.objects)
 
     @contextlib.contextmanager
-    def locked(self, buffer_mib: int) -> Iterator[dict[str, System]]:
-        """LOCKED, SPLIT and LARGE: a volume on a second MinIO, which has TLS. SPLIT gets twice the buffer."""
+    def locked(self) -> Iterator[dict[str, System]]:
+        """LOCKED and LARGE: a volume on a second MinIO, which has TLS."""
         site, lock = self._site, LockTime(self._site.fresh("lock"))
 
         def mount(cache: Path, *options: str) -> list[Path]:
             with patch.dict(os.environ, lock.environment):
                 return site.mount([STORE], *options, volume=LOCKED, cache=cache)
-
-        def split(cache: Path) -> list[Path]:
-            (root,) = mount(cache, f"--data-processes={PROCESSES}", f"--buffer-size={2 * buffer_mib}MiB")
-            site.await_log(root, "a data process is ready", times=PROCESSES)
-            return [root]
 
         def large(cache: Path) -> list[Path]:
             before = PAGES_LIMIT.read_text()  # of the whole machine, and only new mounts look at it
@@ -95,7 +88,7 @@ class Experiment:
         with site.scope(), patch.dict(os.environ, AWS_CA_BUNDLE=os.environ["KEELFS_TLS_CA"]):
             endpoint, objects = site.start_store(9443, tls=True)
             site.format(LOCKED, endpoint=endpoint)
-            yield {name: System(name, how, objects, lock) for name, how in ((LOCKED, mount), (SPLIT, split), (LARGE, large))}
+            yield {name: System(name, how, objects, lock) for name, how in ((LOCKED, mount), (LARGE, large))}
 
     def turn(self, system: System, cases: Collection[str]) -> None:
         """Write new files and read them. Each case gets a new mount, so that none finds the data in memory."""

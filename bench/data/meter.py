@@ -34,7 +34,7 @@ class Sample:
     cpu: float
     busiest_thread: float
     main_thread: float
-    lock: float  # of the process that holds its lock longest; 0 if it was not measured
+    lock: float  # 0 if it was not measured
     programs_cpu: float  # of the readers or writers
     moved_mb: float  # by the programs
     store_mb: float  # what the store sent or stored
@@ -56,7 +56,7 @@ class Meter:
         """Run jobs that move `size` bytes in all. Work that the mount does after their end counts as its CPU time."""
         run(["sync", "--file-system", str(self._home)])
         processes.reset_peak(self.pid)
-        threads, locks, before = processes.threads_cpu_s(self._pids), self._locks_s(), self._counters()
+        threads, lock_s, before = processes.threads_cpu_s(self._pids), self._lock_s(), self._counters()
         spans = jobs.together(work)
         self._settle()
         cpu_s, programs_s, store_bytes = (now - then for now, then in zip(self._counters(), before, strict=True))
@@ -67,19 +67,15 @@ class Meter:
             cpu=cpu_s / gb,
             busiest_thread=max(used.values()) / gb,
             main_thread=used[self.pid] / gb,
-            lock=max(now - then for now, then in zip(self._locks_s(), locks, strict=True)) / gb,
+            lock=(self._lock_s() - lock_s) / gb,
             programs_cpu=programs_s / gb,
             moved_mb=size / 1e6,
             store_mb=store_bytes / 1e6,
             memory_mib=(processes.peak_bytes(self.pid) - self._idle_bytes) / jobs.MIB,
         )
 
-    def _locks_s(self) -> list[float]:
-        """Of the mount, and of its children that run the same interpreter."""
-        if self._lock is None:
-            return [0.0]
-        program = Path(f"/proc/{self.pid}/exe").resolve()
-        return [self._lock.held_s(pid) for pid in self._pids if Path(f"/proc/{pid}/exe").resolve() == program]
+    def _lock_s(self) -> float:
+        return 0.0 if self._lock is None else self._lock.held_s(self.pid)
 
     def _counters(self) -> tuple[float, float, float]:
         return processes.cpu_s(self._pids), processes.children_cpu_s(), processes.written_bytes(self._store)

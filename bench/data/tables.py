@@ -8,7 +8,7 @@ from itertools import product
 from operator import attrgetter
 from typing import Final
 
-from bench.data.experiment import JUICEFS, KEELFS, LARGE, LOCKED, PROCESSES, SHARD_STREAMS, SPLIT, Samples
+from bench.data.experiment import JUICEFS, KEELFS, LARGE, LOCKED, SHARD_STREAMS, Samples
 from bench.data.meter import Sample
 from bench.models.figures import Figure, number
 from bench.models.jobs import PAGE_BYTES
@@ -16,7 +16,7 @@ from bench.models.jobs import PAGE_BYTES
 CORES: Final = 64
 LINK_GBIT: Final = 100
 _TITLES: Final = {"write": "write", "cold": "cold read", "cached": "read from the disk cache"}
-_SUFFIXES: Final = {LOCKED: "", SPLIT: f" with {PROCESSES} data processes", LARGE: " with READs of 4 MiB"}
+_SUFFIXES: Final = {LOCKED: "", LARGE: " with READs of 4 MiB"}
 #: What, the unit, the case, how a sample gives it, and the goal for the ratio to JuiceFS.
 _COMPARED: Final[tuple[tuple[str, str, str, Callable[[Sample], float], float | None], ...]] = (
     ("write", "MB/s", "write", attrgetter("mb_per_s"), 1.0),
@@ -54,10 +54,6 @@ def figures(samples: Samples, juicefs: str, buffer_mib: int) -> Iterator[Figure]
         for case, most in LOCK_GOALS.items():
             if found := samples.get((system, case)):
                 yield Figure(f"{_TITLES[case]}{suffix}, under the interpreter lock", "s/GB", _median(found, "lock"), goal=most)
-    for case in ("cold", "cached"):
-        if (found := samples.get((SPLIT, case))) and (alone := samples.get((LOCKED, case))):
-            what = f"{_TITLES[case]}{_SUFFIXES[SPLIT]}, CPU of all"
-            yield Figure(what, "s/GB", _median(found, "cpu"), _median(alone, "cpu"), "one process")
     if found := samples.get((KEELFS, "cached")):
         yield Figure(f"{_TITLES['cached']}, the busiest thread", "s/GB", _median(found, "busiest_thread"), goal=_THREAD_GOAL)
         yield Figure(f"{_TITLES['cached']}, the event loop's thread", "s/GB", _median(found, "main_thread"))

@@ -164,9 +164,9 @@ class Site:
         self._logs |= logs
         return list(logs)
 
-    def await_log(self, mount: Path, words: str, times: int = 1) -> None:
+    def await_log(self, mount: Path, words: str) -> None:
         log = self._logs[mount]
-        wait_until(lambda: log.read_text(errors="replace").count(words) >= times, f"a mount does not log {words!r}", log)
+        wait_until(lambda: words in log.read_text(errors="replace"), f"a mount does not log {words!r}", log)
 
     def pids(self, role: str) -> list[int]:
         return [child.pid for child in self._roles[role] if child.poll() is None]

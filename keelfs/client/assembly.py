@@ -24,7 +24,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.cache_settings import CacheSettings
-from keelfs.client.blocks.settings import MIB, DataSettings, StoreLimits
+from keelfs.client.blocks.settings import DataSettings, StoreLimits
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.delete_worker import DeleteWorker
@@ -63,7 +63,6 @@ from keelfs.objects.volume_settings import Durability, VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 #: Consistency of reads at a mirror (docs/concepts/mirrors.md). At other clusters the three are the same.
@@ -79,7 +78,6 @@ class ClientConfig:
     cache: CacheSettings
     group: GroupSettings | None = None
     buffer_bytes: int = 300 << 20
-    data_processes: int = 0  # they share half of the buffer
     store: StoreLimits = field(default_factory=StoreLimits)
     prefetch: bool = True  # load what programs will probably read next
     consistency: str = "session"
@@ -206,7 +204,7 @@ def cross_junctions(
     log: TreeLog | None = None,
     adapt: Callable[[MetaClient], Awaitable[Callable[[FileSystem], Operations]]] | None = None,
 ) -> Junctions:
-    """The top volume with those that are attached to it. They get its options, but no cache group and no data processes.
+    """The top volume with those that are attached to it. They get its options, but no cache group.
     `refusal`: why no junction can be crossed. `adapt`: checks an attached volume, and returns what wraps its calls."""
     nodes: Recent[Address, bool] = Recent(_NODES_MAX)  # of the Raft groups that have answered
     tree_log = log or TreeLog()
@@ -222,7 +220,7 @@ def cross_junctions(
                 nodes.put(node, True)
             _follow_credentials(meta, config.access, own_stack)
             wrap = None if adapt is None else await adapt(meta)
-            own = replace(config, url=meta.url, group=None, data_processes=0, shares=parts.data.transfers)
+            own = replace(config, url=meta.url, group=None, shares=parts.data.transfers)
             only_reads = read_only or meta.terms.read_only
             own_parts = await start_data_path(
                 own, meta, own_stack, "", read_only=only_reads, is_proven=own_log.is_proven, write_log=own_log.write_log
@@ -323,7 +321,6 @@ async def _data_path(
     is_proven: bool,
     write_log: Callable[[int], WriteLog] | None,
 ) -> StoreDataPath:
-    check_processes(config, meta.settings.block_bytes)
     try:
         settings = DataSettings(
             volume=meta.settings.objects(config.url.volume).prefix,
@@ -331,7 +328,7 @@ async def _data_path(
             uuid=meta.settings.uuid,
             block_bytes=meta.settings.block_bytes,
             inline_bytes=meta.settings.inline_bytes,
-            buffer_bytes=config.buffer_bytes // 2 if config.data_processes else config.buffer_bytes,
+            buffer_bytes=config.buffer_bytes,
             prefetch=config.prefetch,
             store=config.store,
             codec=codec,
@@ -348,7 +345,6 @@ async def _data_path(
         urls=store.urls,
         log=write_log,
         group=group,
-        processes=_start_processes(config, meta, settings, stack),
         shares=config.shares,
         now_ns=meta.time.now_ns,
     )
@@ -357,39 +353,6 @@ async def _data_path(
             Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
         )
     return data
-
-
-def check_processes(config: ClientConfig, block_bytes: int) -> None:
-    """Refuse options with which data processes cannot work."""
-    if not config.data_processes:
-        return
-    least_mib = -(-config.data_processes * 8 * block_bytes // MIB)  # four blocks for each, and as much for the mount
-    if config.group is not None:
-        why = "does not work with --cache-group; remove one of them"
-    elif config.store.download_bytes_per_s:
-        why = "does not work with --download-limit; remove one of them"
-    elif config.buffer_bytes < least_mib * MIB:
-        why = f"{config.data_processes} needs a --buffer-size of at least {least_mib}MiB"
-    else:
-        return
-    raise ClientError(f"--data-processes {why}", exit_code=ExitCode.USAGE)
-
-
-def _start_processes(
-    config: ClientConfig, meta: MetaClient, settings: DataSettings, stack: contextlib.AsyncExitStack
-) -> DataProcesses | None:
-    if not (count := config.data_processes):
-        return None
-    from keelfs.client.data.processes.tier import DataProcesses  # here: most mounts need none of its imports
-
-    cache = config.cache, cache_identity(meta.settings, meta.attachment.volume_id)
-    processes = DataProcesses(
-        count, settings.buffer_bytes // count, settings, cache if config.has_cache(meta.settings) else None
-    )
-    stack.push_async_callback(processes.close)
-    meta.events.attached.subscribe(lambda attachment: processes.follow(attachment.settings))
-    processes.follow(meta.settings)
-    return processes
 
 
 async def _join_group(

@@ -22,7 +22,6 @@ _ID: Final = (r"\d{1,9}", "a number")
 #: Settings of `keelfs mount` as in /etc/fstab: the pattern of the value, and its description.
 _SETTINGS: Final = {
     "buffer_size": (r"\d{1,6}([KMG]i?B?)", "a size such as 300MiB"),
-    "data_processes": (r"\d|1[0-6]", "a number up to 16"),
     "passthrough": (r"0|\d{1,6}([MGT]i?B?)", "a size such as 200GiB"),
     **dict.fromkeys(("attr_cache", "entry_cache", "group_timeout", "store_timeout"), _DURATION),
     **dict.fromkeys(("upload_limit", "download_limit"), (r"0|\d{1,6}([KMG]i?B?)", "bytes a second, such as 100MiB")),

@@ -102,5 +102,5 @@ def test_every_part_of_the_data_path_runs(home):
     assert done.returncode == 0, done.stderr
     assert not list(home.iterdir())
     assert float(re.search(r"for 64 streams .* read \| ([\d.]+)", done.stdout)[1]) >= 1
-    # Three cases with TLS, two of them with data processes, and one with large READs if the kernel has those.
-    assert done.stdout.count("limited by") == 3 + 2 + PAGES_LIMIT.exists()
+    # Three cases with TLS, and one with large READs if the kernel has those.
+    assert done.stdout.count("limited by") == 3 + PAGES_LIMIT.exists()

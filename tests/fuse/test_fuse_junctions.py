@@ -330,7 +330,6 @@ def test_fsspec_removes_a_list_of_moved_files_after_their_copies(site: Site, mon
     [
         ("--driver", "pyfuse3"),
         ("--passthrough", "64MiB"),
-        ("--data-processes", 1),
         ("--consistency", "strong"),
         ("--squash", "all"),
         ("--takeover",),

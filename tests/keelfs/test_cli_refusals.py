@@ -204,7 +204,7 @@ def test_option_values_that_make_no_sense(refused: Refused, cluster: Cluster, ho
     refused(2, "'soon' is not a duration", *mount, "--attr-cache", "soon")
     refused(2, "--squash 'some' is not one of none, root, all", *mount, "--squash", "some")
     refused(2, "no mount option bind", *mount, "-o", "ro,bind")
-    refused(2, "write --data-processes=2 in place of data_processes=2", *mount, "-o", "ro,data_processes=2")
+    refused(2, "write --group-weight=2 in place of group_weight=2", *mount, "-o", "ro,group_weight=2")
     refused(2, "write --no-prefetch in place of no-prefetch", *mount, "-o", "no-prefetch")
     refused(2, "no driver 'nfs'", *mount, "--driver", "nfs")
     refused(2, "log level 'loud'", *mount, "--log-level", "loud")

@@ -332,7 +332,7 @@ def large_blocks(place: Place) -> Check:
         os.pwrite(file.fileno(), data[-200_000:-1000], len(data) - 200_000)
 
     def check(place: Place) -> None:
-        for top in (place.there, place.stage.cached / place.name, place.stage.with_processes / place.name):
+        for top in (place.there, place.stage.cached / place.name):
             assert (top / "large").read_bytes() == data
 
     return check

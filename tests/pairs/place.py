@@ -18,7 +18,6 @@ from tests.cluster import VOLUME, Cluster
 from tests.gateway.site import Gateway, Keys
 from tests.integration.object_servers import CREDENTIALS, Processes, start_moto
 from tests.transfer.lake import Lake
-from tests.waiting import wait_for
 
 #: More than the metadata keeps inline, and no multiple of a page.
 FIRST_CONTENTS: Final = bytes(range(251)) * 80
@@ -92,13 +91,6 @@ class Stage:
         disks = f"{self.cluster.home}/three.cache:{self.cluster.home}/three.second"
         limits = ("--download-limit", "64MiB", "--upload-limit", "64MiB", "--store-timeout", "5m")
         return self.cluster.mount("three", "--cache-group", "alone", "--cache-dir", disks, *limits) / self.directory
-
-    @functools.cached_property
-    def with_processes(self) -> Path:
-        """The top on a mount with a data process."""
-        top = self.cluster.mount("split", "--data-processes", 1) / self.directory
-        wait_for(lambda: "a data process is ready" in (self.cluster.home / "split.log").read_text(), "the data process")
-        return top
 
     @functools.cached_property
     def through_pyfuse3(self) -> Path:

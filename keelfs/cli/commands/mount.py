@@ -40,7 +40,7 @@ FSTAB_NOISE = {"defaults", "_netdev", "nofail", "auto", "noauto", "user", "nouse
 SETTINGS: Final = frozenset(
     (
         *("cache_dir", "cache_size", "cache_free", "buffer_size", "attr_cache", "entry_cache"),
-        *("store_timeout", "upload_limit", "download_limit", "data_processes"),
+        *("store_timeout", "upload_limit", "download_limit"),
         *("consistency", "prefer_node", "squash", "anon_uid", "anon_gid", "driver", "metrics", "log_level", "log_format"),
         *("tls_ca", "tls_cert", "tls_key", "token_file", "key_file", "key_command", "trace_slow", "state_dir"),
         *("cache_group", "group_weight", "group_listen", "group_timeout", "passthrough"),
@@ -66,9 +66,6 @@ class ReadOptions:
     heading: ClassVar[str] = "Memory and consistency"
 
     buffer_size: Annotated[str, typer.Option(help="Memory for write buffers and read-ahead.", show_default="300MiB")] = ""
-    data_processes: Annotated[
-        int, typer.Option(metavar="N", min=0, max=64, help="More processes that fetch blocks, for reads above 3 GB/s.")
-    ] = 0
     no_prefetch: Annotated[
         bool, typer.Option("--no-prefetch", help="Do not load models, libraries and small files ahead of their readers.")
     ] = False
@@ -189,7 +186,6 @@ def mount(
             cache=cache.cache(),
             group=cache.group(),
             buffer_bytes=parse_size(reads.buffer_size or defaults.buffer_size),
-            data_processes=reads.data_processes,
             store=defaults.store_limits(),
             prefetch=not reads.no_prefetch,
             passthrough_bytes=parse_size(reads.passthrough or defaults.passthrough),

@@ -1,6 +1,6 @@
 """The interface of the places that have blocks. A fetch passes down a chain of tiers until one has the bytes:
 
-    BlockSource (memory)  ->  data processes  ->  DiskTier  ->  GroupTier  ->  StoreTier
+    BlockSource (memory)  ->  DiskTier  ->  GroupTier  ->  StoreTier
 
 Each tier answers, or asks the next one. On the way back it may keep a copy. A tier returns only verified bytes. Only the last
 one raises ObjectStoreError or BlockCorrupt. Any raises FsError if this process lacks the block's key.

@@ -33,7 +33,6 @@ from keelfs.objects.slices import ZEROS, ChunkMap, NewSlice
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 _TICK_S: Final = 1.0
@@ -52,7 +51,7 @@ class ReadObserver(Protocol):
 
 
 class StoreDataPath:
-    """data_api.DataPath on an object store. The caller closes the store, the cache and the processes, after `close`."""
+    """data_api.DataPath on an object store. The caller closes the store and the cache, after `close`."""
 
     def __init__(
         self,
@@ -67,7 +66,6 @@ class StoreDataPath:
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
         group: CacheGroup | None = None,
-        processes: DataProcesses | None = None,
         shares: Transfers | None = None,
     ) -> None:
         """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode.
@@ -90,7 +88,6 @@ class StoreDataPath:
             group=group,
             urls=urls,
             workers=threads,
-            processes=processes,
             shares=shares,
         )
         self.compacts = True  # in the background

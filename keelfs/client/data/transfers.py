@@ -23,7 +23,6 @@ from keelfs.objects.durations import Waits
 from keelfs.objects.object_store import ObjectStore
 
 if TYPE_CHECKING:
-    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 _PACKS_AT_ONCE: Final = 8
@@ -46,11 +45,9 @@ class Transfers:
         group: CacheGroup | None,
         urls: UrlSource | None,
         workers: Workers | None,
-        processes: DataProcesses | None = None,
         shares: Transfers | None = None,
     ) -> None:
         self._cache, self._group, self._block_bytes = cache, group, settings.block_bytes
-        self._processes = processes
         self._requests: list[StoreRequests] = []
         down, up = Pace(settings.store.download_bytes_per_s, clock.time), Pace(settings.store.upload_bytes_per_s, clock.time)
         memory, dirty_bytes_max = BlockMemory(settings.buffer_bytes), settings.dirty_bytes_max
@@ -82,10 +79,7 @@ class Transfers:
 
             tier = GroupTier(group, tier)
         self._disk = None if cache is None else DiskTier(cache, tier, settings, memory, clock, missed)
-        tier = self._disk or tier
-        if processes is not None:
-            tier = processes.tier(tier, missed)
-        self.source = BlockSource(tier, settings, memory, self.fetches, disk=self._disk)
+        self.source = BlockSource(self._disk or tier, settings, memory, self.fetches, disk=self._disk)
         self.uploader, self.pack_uploader = (
             Uploader(store, settings, requests(name, at_once, up), memory, urls, self.uploads, self._stored)
             # Other mounts may wait for the packs of small files, so these must not queue behind large files.
@@ -112,7 +106,7 @@ class Transfers:
         """Counters and gauges, for users and for metrics."""
         cache, disk, group = self._cache, self._disk, self._group
         requests = [*self._requests, *((group.holdings.requests,) if group and group.holdings else ())]
-        counts = {
+        return {
             "dirty_bytes": self.budget.used,
             "dirty_bytes_peak": self.budget.peak,
             "uploaded_bytes": self.uploader.uploaded_bytes + self.pack_uploader.uploaded_bytes,
@@ -131,9 +125,6 @@ class Transfers:
             "group_hits": group.hits if group else 0,
             "group_misses": group.misses if group else 0,
         }
-        for name, count in self._processes.stats().items() if self._processes else ():
-            counts[name] += count
-        return counts
 
     def _room_to_read_ahead(self) -> int:
         """The rest is for streams that begin, random reads, writes to the disk cache, and the buffers of connections."""
