@@ -1,4 +1,4 @@
-"""raft/consensus/private.py matches the installed pysyncobj, the overrides in upstream.py, and the code that runs."""
+"""tests/raft/upstream_methods.py matches the installed pysyncobj, the overrides in upstream.py, and the code that runs."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from pysyncobj.transport import Transport
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
-from keelfs.raft.consensus.private import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, Port, Upstream
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.wal import PAYLOAD_MAX
+from tests.raft.upstream_methods import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
 
 ROOT = Path(__file__).resolve().parents[2]
 CLASSES = {"SyncObj": SyncObj, "Journal": UpstreamJournal, "Transport": Transport}
@@ -169,7 +169,7 @@ def _a_full_life() -> None:
 
 def test_the_document_shows_the_table() -> None:
     text = (ROOT / "docs" / "internals/raft.md").read_text()
-    assert table() in text, "docs/internals/raft.md: put in what `python -m keelfs.raft.consensus.private` prints"
+    assert table() in text, "docs/internals/raft.md: put in what `python -m tests.raft.upstream_methods` prints"
 
 
 def test_the_document_has_every_hazard_with_its_tests() -> None:

@@ -3,7 +3,7 @@
 The version of the package is pinned. The node also relies on private parts of it, and its safety on others never running. So
 each row has a hash of the upstream source that it was written against. tests/raft/test_private.py compares the hashes with the
 installed package, the rows with the overrides in upstream.py, and the code that really runs with the rows marked kept.
-docs/internals/raft.md shows the table; `python -m keelfs.raft.consensus.private` prints it.
+docs/internals/raft.md shows the table; `python -m tests.raft.upstream_methods` prints it.
 
     kept       runs as upstream wrote it: it moves fields and decides nothing
     replaced   calls arrive in our own code
