@@ -7,3 +7,6 @@ Each row imports only from the rows below it:
     takeover/, pyfuse3_driver.py           another process continues a live mount; the second driver
     kernel/, storing_status.py             the default driver, on /dev/fuse; progress for `keelfs umount`
 """
+
+if __name__ != "keelfs.fuseclient":  # from the repository's root
+    raise ImportError("import keelfs.fuseclient, not fuseclient: that would load a second copy of its modules")

@@ -9,3 +9,6 @@ Each row imports only from the rows below:
     membership, answers       a cluster's members as a value; how a call is answered
     errors
 """
+
+if __name__ != "keelfs.raft":  # from the repository's root
+    raise ImportError("import keelfs.raft, not raft: that would load a second copy of its modules")

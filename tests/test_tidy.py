@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -79,6 +80,13 @@ def test_the_state_machine_imports_no_library() -> None:
     modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     modules |= {node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)}
     assert {module.partition(".")[0] for module in modules} - sys.stdlib_module_names == {"keelfs"}
+
+
+@pytest.mark.parametrize("package", PACKAGES[1:])
+def test_a_top_level_folder_is_imported_only_below_keelfs(package: str) -> None:
+    """Its classes would exist twice, and `except` and `isinstance` would miss the other copy."""
+    with pytest.raises(ImportError, match=f"import keelfs.{package}, not {package}"):
+        runpy.run_path(str(ROOT / package / "__init__.py"), run_name=package)
 
 
 def test_no_two_test_files_have_one_name() -> None:
