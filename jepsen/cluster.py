@@ -1,9 +1,8 @@
 """The cluster under test: nodes and mounts as real processes, each on a host of the lab.
 
-This process must be in the lab's hub (`Lab.enter`), so that it reaches the nodes. Rules:
-- It never opens a file on a mount: whoever starts a process would give it that file for a moment, and wait for a cluster that a
-  fault has stopped. Programs on mounts are processes of their own (worker.py).
-- What is broken is mended by `mend`, whatever it was.
+This process must be in the lab's hub (`Lab.enter`), so that it reaches the nodes.
+It never opens a file on a mount: whoever starts a process would give it that file for a moment, and wait for a cluster that a
+fault has stopped. Programs on mounts are processes of their own (worker.py).
 """
 
 from __future__ import annotations
@@ -20,14 +19,13 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
 
-from jepsen import membership
 from jepsen.clock import Clock
 from jepsen.disk import Disk
 from jepsen.errors import HarnessError
 from jepsen.founding import PATIENCE_S, add_groups, found_cluster, make_certificates
 from jepsen.group import BLOCK_BYTES, Group
 from jepsen.mirror import Mirror
-from jepsen.node import Node, held_down
+from jepsen.node import Node
 from jepsen.object_server import ObjectServer
 from jepsen.programs import KEELFS, Program, start_all
 from keelfs.admin.node import cluster_view, state_comparison
@@ -53,7 +51,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from types import TracebackType
 
-    from jepsen.nemeses import Equipment
+    from jepsen.equipment import Equipment
     from jepsen.network import Lab
     from keelfs.admin.node.cluster_view import ClusterView
     from keelfs.admin.node.state_comparison import Comparison
@@ -291,54 +289,6 @@ class Cluster:
                 at = [one for one in admin.status().sessions if one.proxy]
                 return {name: one.proxy for one in at for name in self.mounts if f"{self.mountpoint(name)} " in one.client}
         return {}
-
-    def mend(self) -> None:
-        """Everything works again, whatever was broken. Raises HarnessError, ClientError."""
-        self.lab.heal()
-        for clock in self.clocks.values():
-            clock.set(0.0, 1.0)
-        if self.store is not None:
-            self.store.trouble("")
-        were_full = self._mend_disks()
-        for group in self.raft_groups:
-            held_down(self.home, group).unlink(missing_ok=True)
-        for program in (*self.nodes.values(), *self.mounts.values()):
-            program.tell(signal.SIGCONT)
-        if membership.is_lost(self):
-            membership.rebuild(self)
-        self.start_nodes([name for name, program in self.nodes.items() if not program.runs])
-        for group in self.raft_groups[1:]:
-            wait_for(functools.partial(self._all_answer, group), f"the servers of Raft group {group}")
-        membership.restore(self)
-        if self.mirror is not None:
-            self.mirror.program.tell(signal.SIGCONT)
-            if not self.mirror.program.runs:
-                self.mirror.program.start()
-        if self.group is not None:
-            self.group.mend()
-        if were_full:
-            self.await_health()  # a node looks for room only once a second
-        for client, program in self.mounts.items():
-            if not program.runs:
-                self.remount(client)
-
-    def _all_answer(self, group: int) -> bool:
-        try:
-            return self.nodes.keys() <= {node.name for node in self.view(group).nodes if node.answers}
-        except ClientError:
-            return False
-
-    def _mend_disks(self) -> bool:
-        """There is room, and what has failed was checked, which needs its node to be down. Whether one was full."""
-        were_full = [disk for disk in self.disks.values() if disk.full]
-        for name, disk in self.disks.items():
-            disk.thaw()
-            if disk.read_only:
-                self.programs[name].kill()
-                disk.remount()
-        for disk in were_full:
-            disk.empty()
-        return bool(were_full)
 
     def start_nodes(self, names: Iterable[str]) -> None:
         """All at once, as after a power cut."""

@@ -7,17 +7,15 @@ from __future__ import annotations
 
 import shutil
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from jepsen.cluster import Cluster
 from jepsen.founding import start_and_join
 from jepsen.network import run
 from jepsen.programs import KEELFS
 from keelfs.admin.node import groups, joining
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-
-if TYPE_CHECKING:
-    from jepsen.cluster import Cluster
 
 _PATIENCE_S: Final = 120.0
 

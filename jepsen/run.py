@@ -32,6 +32,7 @@ from jepsen.faults import raft_groups
 from jepsen.faults.fault import NoEffect, told
 from jepsen.history import FAIL, INVOKE, NEMESIS, OK, Event, Kind, read_events, write
 from jepsen.janitor import Janitor, clean
+from jepsen.mending import mend
 from jepsen.nemeses import NEMESES
 from jepsen.programs import KEELFS, ProgramError
 from jepsen.workloads import (
@@ -292,7 +293,7 @@ def _break(plan: Plan, cluster: Cluster, course: Course, tell: Callable[[str], N
             done = told(begun)
         except NoEffect as error:
             kind, done = FAIL, str(error)
-        cluster.mend()
+        mend(cluster)
         course.note(kind, names, done)
         tell(f"  {names}: {done}, {lasts:.1f} s")
         for raft_group in cluster.raft_groups:

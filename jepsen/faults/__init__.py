@@ -1,1 +1,1 @@
-"""What breaks a cluster, by what is broken. Each function begins a fault; `Cluster.mend` ends it, whatever it was."""
+"""What breaks a cluster, by what is broken. Each function begins a fault; mending.py ends it, whatever it was."""

@@ -1,4 +1,4 @@
-"""The loss of the whole cluster. Only its store is left, from which `Cluster.mend` restores it."""
+"""The loss of the whole cluster. Only its store is left, from which mending.py restores it."""
 
 from __future__ import annotations
 

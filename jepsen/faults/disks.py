@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from jepsen import damage, membership
+from jepsen import membership
 from jepsen.cluster import Cluster
-from jepsen.faults import nodes
+from jepsen.faults import damage, nodes
 from jepsen.faults.fault import Fault, NoEffect
 from jepsen.programs import ProgramError
 from keelfs.admin.node import group_directory

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from jepsen import damage
+from jepsen.faults import damage
 from jepsen.faults.fault import NoEffect
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.errors import LogCorrupt

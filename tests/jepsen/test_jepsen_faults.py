@@ -13,10 +13,11 @@ import pytest
 
 from jepsen.cluster import wait_for
 from jepsen.disk import Disk
+from jepsen.equipment import Equipment
 from jepsen.faults import disks
 from jepsen.faults.fault import Fault, NoEffect, told
 from jepsen.janitor import unmount
-from jepsen.nemeses import NEMESES, Equipment
+from jepsen.nemeses import NEMESES
 from jepsen.programs import Program
 from jepsen.run import Plan, hosts, suits
 
