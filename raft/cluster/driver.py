@@ -15,14 +15,17 @@ import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVarTuple
+from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
 from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.errors import ReplicationError, Stopped
 from keelfs.raft.log.syncer import Syncer
+from keelfs.raft.membership import Membership
+from keelfs.raft.peer.peer_transport import HelloState
 
 log = get_logger(__name__)
 Ts = TypeVarTuple("Ts")
@@ -33,21 +36,20 @@ _TIMER_MIN_S: Final = 0.001  # uvloop rounds to milliseconds: a shorter timer wo
 _APPLY_S: Final = 0.001  # how long a backlog of events is handled before the loop serves others
 
 
+class DriverOwner(Protocol):
+    on_ready: Callable[[], None]  # see api.Replicator
+    on_leading: Callable[[bool], None]  # see api.ClusterControl
+
+    def ticked(self) -> None:
+        """The node has ticked, and no sync runs."""
+
+
 class NodeDriver:
     #: Set by the owner before any input. The node is made last, because its transport and its events need the driver.
     node: RaftNode
 
-    def __init__(
-        self,
-        state: StateMachine,
-        calls: Calls,
-        syncer: Syncer,
-        *,
-        batch_bytes_max: int,
-        on_tick: Callable[[], None],
-        on_ready: Callable[[], None],
-    ) -> None:
-        """`on_tick` is called after each tick of the node, while no sync runs. `on_ready`: see api.Replicator."""
+    def __init__(self, owner: DriverOwner, state: StateMachine, calls: Calls, syncer: Syncer, batch_bytes_max: int) -> None:
+        self.owner = owner
         #: Handlers of the node's events that have not run yet.
         self.events: deque[Callable[[], None]] = deque()
         #: Applied entries that the node has not heard of yet: index and digest.
@@ -58,8 +60,6 @@ class NodeDriver:
         self._calls = calls
         self._syncer = syncer
         self._batch_bytes_max = batch_bytes_max
-        self._on_tick = on_tick
-        self._on_ready = on_ready
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._proposals: deque[tuple[bytes, Call]] = deque()
@@ -114,7 +114,7 @@ class NodeDriver:
 
     def _tick(self) -> None:
         delay = self.node.tick()
-        self._on_tick()
+        self.owner.ticked()
         self._timer = self._loop.call_later(delay, self.tick)
 
     def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
@@ -127,6 +127,30 @@ class NodeDriver:
     def _bug(self, error: Exception) -> None:
         log.error("a defect stops the node", exc_info=error)
         self.node.halt(Stopped(f"the node failed: {error!r}"))
+
+    # -- peer_transport.Consensus ----------------------------------------------------------------------------------------------
+
+    def acquaintances(self) -> Membership:
+        return self.node.acquaintances
+
+    def hello_state(self) -> HelloState:
+        raft_log = self.node.raft_log
+        index = raft_log.durable_index
+        return HelloState(raft_log.term, index, raft_log.term_at(index))
+
+    def connected(self, name: str) -> None:
+        self.input(self.node.connected, name)
+
+    def disconnected(self, name: str) -> None:
+        self.input(self.node.disconnected, name)
+        self.tick()
+
+    def receive(self, name: str, message: Message) -> None:
+        self.call(self.node.receive, name, message)  # `drained` follows, and flushes
+
+    def drained(self) -> None:
+        if self._flush_due:
+            self.flush()
 
     # -- flushes ---------------------------------------------------------------------------------------------------------------
 
@@ -143,10 +167,6 @@ class NodeDriver:
         else:
             self._synced(None)
 
-    def flush_if_due(self) -> None:
-        if self._flush_due:
-            self.flush()
-
     def _flush_soon(self) -> None:
         self._flush_due = True
         if not self._flush_scheduled:
@@ -155,7 +175,8 @@ class NodeDriver:
 
     def _on_turn(self) -> None:
         self._flush_scheduled = False
-        self.flush_if_due()
+        if self._flush_due:
+            self.flush()
 
     def _watch_batch(self) -> None:
         """Have a timer fire when the node's batch is due, or sooner: moving it for every entry would cost more."""
@@ -218,7 +239,7 @@ class NodeDriver:
         if self._flush_due:
             self._flush_soon()  # also for proposals that came during the sync
         if self._syncer.in_thread:
-            self._on_ready()
+            self.owner.on_ready()
         self._handle_events()
 
     # -- events ----------------------------------------------------------------------------------------------------------------

@@ -22,6 +22,7 @@ from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.errors import ReplicationError, StateWrong, Stopped
 from keelfs.raft.log.record import DATA, MARKER, NOOP, Entry
 from keelfs.raft.membership import Membership
+from keelfs.raft.peer.peer_transport import PeerTransport
 
 log = get_logger(__name__)
 
@@ -41,11 +42,9 @@ class EventHandler:
         state: StateMachine,
         calls: Calls,
         driver: NodeDriver,
+        transport: PeerTransport,
         membership: Membership,
         failed: asyncio.Future[ReplicationError],
-        *,
-        on_leading: Callable[[bool], None],
-        on_membership: Callable[[], None],
         on_state_wrong: Callable[[str], None],
     ) -> None:
         self.standing = Standing("follower", None, 0)
@@ -57,8 +56,7 @@ class EventHandler:
         self._driver = driver
         self._events = driver.events
         self._failed = failed
-        self._on_leading = on_leading
-        self._on_membership = on_membership
+        self._transport = transport
         self._on_state_wrong = on_state_wrong
         self._broken = False
 
@@ -132,11 +130,11 @@ class EventHandler:
     def _set_leading(self, leading: bool) -> None:
         if leading != self.leading:
             self.leading = leading
-            self._on_leading(leading)
+            self._driver.owner.on_leading(leading)
 
     def _membership_changed(self, membership: Membership) -> None:
         self.membership = membership
-        self._on_membership()
+        self._transport.reconcile()
 
     def fail(self, error: ReplicationError) -> None:
         """Stop for good, and tell the owner why."""

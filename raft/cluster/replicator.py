@@ -48,7 +48,7 @@ from keelfs.raft.membership import Addresses, Member, Membership, move
 from keelfs.raft.offline import diverged
 from keelfs.raft.peer.peer_admission import Reason
 from keelfs.raft.peer.peer_book import PeerBook
-from keelfs.raft.peer.peer_transport import HelloState, PeerTransport
+from keelfs.raft.peer.peer_transport import PeerTransport
 from keelfs.tls.contexts import TlsFiles
 
 log = get_logger(__name__)
@@ -122,7 +122,7 @@ class ClusterReplicator:
         try:
             await asyncio.to_thread(self._open_files)
             self._make_node()
-            self.peer_address = await self._transport.start()
+            self.peer_address = await self._transport.start(self._options.peer_listen)
         except BaseException:
             with contextlib.suppress(Exception):
                 await self._close()
@@ -155,25 +155,21 @@ class ClusterReplicator:
 
     def _make_node(self) -> None:
         options, raft_log, state, calls = self._options, self._raft_log, self._state, self._calls
-        self._driver = driver = NodeDriver(
-            state,
-            calls,
-            self._syncer,
-            batch_bytes_max=options.batch_bytes_max,
-            on_tick=self._keep_records,
-            on_ready=lambda: self.on_ready(),  # the owner sets it later
-        )
-        self._transport = transport = self._make_transport()
-        self._events = events = EventHandler(
-            options.name,
-            state,
-            calls,
+        self._driver = driver = NodeDriver(self, state, calls, self._syncer, options.batch_bytes_max)
+        self._transport = transport = PeerTransport(
             driver,
-            raft_log.membership,
-            self.failed,
-            on_leading=lambda leading: self.on_leading(leading),
-            on_membership=transport.reconcile,
-            on_state_wrong=partial(diverged.mark, self._disk, self._directory),
+            identity=self.identity,
+            name=options.name,
+            tls=options.tls,
+            book=self._book,
+            clock=time.monotonic,
+            rng=self._rng,
+            state_format=options.state_format,
+            addresses=options.addresses,
+        )
+        mark_diverged = partial(diverged.mark, self._disk, self._directory)
+        self._events = events = EventHandler(
+            options.name, state, calls, driver, transport, raft_log.membership, self.failed, mark_diverged
         )
         installer = ImageInstaller(state, raft_log, calls, driver, events)
         self._images = ImageTransfer(self._disk, self._directory, state, self.identity, options.name, installer)
@@ -190,33 +186,8 @@ class ClusterReplicator:
             flow=options.flow,
         )
 
-    def _make_transport(self) -> PeerTransport:
-        options, driver = self._options, self._driver
-
-        def on_disconnected(name: str) -> None:
-            driver.input(driver.node.disconnected, name)
-            driver.tick()
-
-        return PeerTransport(
-            identity=self.identity,
-            name=options.name,
-            listen=options.peer_listen,
-            tls=options.tls,
-            membership=lambda: driver.node.acquaintances,
-            hello=partial(_durable, self._raft_log),
-            book=self._book,
-            on_message=lambda name, message: driver.call(driver.node.receive, name, message),  # `on_drained` follows
-            on_drained=driver.flush_if_due,
-            on_connected=lambda name: driver.input(driver.node.connected, name),
-            on_disconnected=on_disconnected,
-            on_refused=lambda name, reason, detail: log.warning("%s refuses this node (%s): %s", name, reason, detail),
-            state_format=options.state_format,
-            addresses=options.addresses,
-            clock=time.monotonic,
-            rng=self._rng,
-        )
-
-    def _keep_records(self) -> None:
+    def ticked(self) -> None:
+        """On the leader, record the followers' progress and their new addresses."""
         now = time.monotonic()
         if self._node.role == LEADER and now >= self._book_at:
             self._book_at = now + _BOOK_INTERVAL_S
@@ -397,11 +368,6 @@ class ClusterReplicator:
         future: asyncio.Future[Any] = self._loop.create_future()
         self._driver.input(question, self._calls.add(partial(settle, future)))
         return await future
-
-
-def _durable(raft_log: RaftLog) -> HelloState:
-    index = raft_log.durable_index
-    return HelloState(raft_log.term, index, raft_log.term_at(index))
 
 
 def _no_identity(disk: Disk, directory: str) -> str:

@@ -1,7 +1,7 @@
 """The connections between this node and the other members: one per pair, kept open while both are members.
 
 Guarantees to consensus:
-- `on_connected(name)` and `on_disconnected(name)` alternate, and messages of `name` come only between them.
+- `connected(name)` and `disconnected(name)` alternate, and messages of `name` come only between them.
 - Within one connection, messages arrive in the order of `send`, each at most once. When a connection ends, messages under way
   are lost.
 - `send` never blocks and never calls back. An accepted message has been passed to the network when `send` returns, if the
@@ -28,7 +28,7 @@ import random
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
@@ -83,53 +83,45 @@ class PeerCounters:
     refusals: int = 0  # of others by us
 
 
-def _nothing(peer: str, reason: str, detail: str) -> None:
-    pass
+class Consensus(Protocol):
+    """The node that the transport serves."""
+
+    def acquaintances(self) -> Membership:
+        """The nodes to accept and to dial."""
+
+    def hello_state(self) -> HelloState: ...
+    def connected(self, name: str) -> None: ...
+    def disconnected(self, name: str) -> None: ...
+    def receive(self, name: str, message: Message) -> None: ...
+    def drained(self) -> None:
+        """All messages that a socket had ready were passed to `receive`."""
 
 
 class PeerTransport:
-    """Raises CertificateError when the TLS files are not usable for this node."""
-
     def __init__(
         self,
+        consensus: Consensus,
         *,
         identity: Identity,
         name: str,
-        listen: str,
         tls: TlsFiles | None,
-        membership: Callable[[], Membership],
-        hello: Callable[[], HelloState],
         book: PeerBook,
-        on_message: Callable[[str, Message], None],
-        on_drained: Callable[[], None] = lambda: None,
-        on_connected: Callable[[str], None],
-        on_disconnected: Callable[[str], None],
         clock: Callable[[], float],
         rng: random.Random,
         limits: PeerLimits | None = None,
-        on_refused: Callable[[str, str, str], None] = _nothing,
         state_format: int = 0,
         addresses: Addresses | None = None,
     ) -> None:
-        """`on_refused(peer, reason, detail)`: a node of the cluster refuses this one; peer_admission.Reason lists the
-        reasons. `addresses`: where this node is now.
-        """
+        """`addresses`: where this node is now. Raises CertificateError when the TLS files are not usable for this node."""
         if tls is not None and (own := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
         self.counters = PeerCounters()
         self.refused_by: dict[str, Refusal] = {}  # nodes that refuse this one, until they accept it
         self._identity = identity
         self._name = name
-        self._listen = listen
         self._contexts = contexts_of(tls) if tls is not None else None
-        self._membership = membership
-        self._state = hello
+        self._consensus = consensus
         self._book = book
-        self._on_message = on_message
-        self._on_drained = on_drained
-        self._on_connected = on_connected
-        self._on_disconnected = on_disconnected
-        self._on_refused = on_refused
         self._state_format = state_format
         self._addresses = addresses or Addresses("", "", "")
         self._introduced: dict[str, str] = {}  # peer addresses, by name
@@ -155,10 +147,10 @@ class PeerTransport:
 
     # -- what consensus uses -----------------------------------------------------------------------------------------------
 
-    async def start(self) -> str:
-        """Listen and dial the members; returns the address it listens on. Raises OSError."""
+    async def start(self, listen: str) -> str:
+        """Listen at host:port and dial the members; returns the bound address. Raises OSError."""
         self._loop = loop = asyncio.get_running_loop()
-        host, port = split_address(self._listen)
+        host, port = split_address(listen)
         self._server = await loop.create_server(self._accept, host or None, port)
         bound = self._server.sockets[0].getsockname()
         self._ticked_at = self._saved_at = self._clock()
@@ -192,12 +184,12 @@ class PeerTransport:
 
     def introduce(self, peers: Mapping[str, str]) -> None:
         """Also look for these members at these peer addresses, while this process runs."""
-        membership = self._membership()
+        membership = self._consensus.acquaintances()
         self._introduced = {name: at for name, at in {**self._introduced, **peers}.items() if name in membership}
 
     def reconcile(self) -> None:
         """The membership has changed: dial new members, disconnect removed ones."""
-        membership = self._membership()
+        membership = self._consensus.acquaintances()
         wanted = self._others(membership)
         for name in self._dialers.keys() - wanted:
             self._dialers.pop(name).stop()
@@ -269,7 +261,7 @@ class PeerTransport:
 
     async def _call(self, name: str) -> None:
         """One attempt to reach a member; returns when its outcome is known."""
-        member = self._membership().get(name)
+        member = self._consensus.acquaintances().get(name)
         for address in dict.fromkeys((self._introduced.get(name, member.peer), member.peer)) if member is not None else ():
             if not self._closing and name not in self._open:
                 await self._call_at(name, address)
@@ -308,13 +300,12 @@ class PeerTransport:
         log.info("the connection to node %s is over: %s", name, connection.why)
         if name in self._dialers:
             self._dialers[name].disconnected()
-        self._on_disconnected(name)
+        self._consensus.disconnected(name)
 
-    # -- raft.peer.peer_connection.Owner
-    # ----------------------------------------------------------------------------------------
+    # -- peer_connection.ConnectionOwner -----------------------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        state, book, identity = self._state(), self._book, self._identity
+        state, book, identity = self._consensus.hello_state(), self._book, self._identity
         return Hello(
             cluster_id=identity.cluster_id,
             name=self._name,
@@ -324,7 +315,7 @@ class PeerTransport:
             term=state.term,
             last_index=state.last_index,
             last_term=state.last_term,
-            membership_index=self._membership().index,
+            membership_index=self._consensus.acquaintances().index,
             state_format=self._state_format,
             peer=self._addresses.peer,
             client=self._addresses.client,
@@ -347,7 +338,7 @@ class PeerTransport:
                 oldest.abort("too many connections wait for their handshake")
 
     def judge(self, connection: PeerConnection, hello: Hello) -> Refusal | None:
-        membership = self._membership()
+        membership = self._consensus.acquaintances()
         here = Circumstances(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
         refusal = judge(hello, here, self._book)
         if refusal is None:
@@ -376,16 +367,16 @@ class PeerTransport:
             self._dialers[name].connected()
         self._settled(connection)
         log.info("connected to node %s at %s", name, connection.address)
-        self._on_connected(name)
+        self._consensus.connected(name)
 
     def message(self, connection: PeerConnection, message: Message) -> None:
         hello = connection.hello
         assert hello is not None
         self.counters.messages_received += 1
-        self._on_message(hello.name, message)
+        self._consensus.receive(hello.name, message)
 
     def drained(self) -> None:
-        self._on_drained()
+        self._consensus.drained()
 
     def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
         peer = connection.peer
@@ -394,8 +385,7 @@ class PeerTransport:
         reason, detail = _printable(refusal.reason), _printable(refusal.detail)
         self.refused_by[peer] = Refusal(reason, detail)
         if self._notices.due("refused by", peer, reason):
-            log.warning("node %s refused this node (%s): %s", peer, reason, detail)
-        self._on_refused(peer, reason, detail)
+            log.warning("node %s refuses this node (%s): %s", peer, reason, detail)
 
     def lost(self, connection: PeerConnection) -> None:
         self._all.discard(connection)

@@ -24,10 +24,10 @@ from keelfs.raft.consensus.messages import Message
 from keelfs.raft.log.identity import Identity
 from keelfs.raft.membership import Member, Membership
 from keelfs.raft.peer.peer_book import PeerBook
-from keelfs.raft.peer.peer_connection import ConnectionLimits
+from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
 from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport, split_address
-from keelfs.raft.peer.peer_wire import PREFIX, decode, framed
+from keelfs.raft.peer.peer_wire import PREFIX, Refusal, decode, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.waiting import until
@@ -75,6 +75,16 @@ def incarnation(name: str, disk: int = 1) -> str:
     return str(uuid.UUID(bytes=name.encode().ljust(15, b"\0") + bytes([disk])))
 
 
+class _Transport(PeerTransport):
+    """Also adds each refusal to its node's events."""
+
+    def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
+        before = self.refused_by.get(connection.peer)
+        super().refused(connection, refusal)
+        if (kept := self.refused_by.get(connection.peer)) is not before:
+            self._consensus.events.append(("refused", connection.peer, kept.reason, kept.detail))
+
+
 @dataclass
 class Node:
     """`events` tells everything that the transport called back, in order."""
@@ -93,31 +103,40 @@ class Node:
 
     async def start(self, listen: str = "") -> Node:
         self.book = PeerBook.open(self.disk, DIRECTORY)
-        self.transport = PeerTransport(
+        self.transport = _Transport(
+            self,
             identity=Identity(self.cluster, incarnation(self.name, self.number)),
             name=self.name,
-            listen=listen or f"127.0.0.1:{free_port_pair()}",
             tls=self.tls,
-            membership=lambda: self.membership,
-            hello=lambda: self.state,
             book=self.book,
-            on_message=self.on_message,
-            on_connected=lambda name: self.events.append(("connected", name)),
-            on_disconnected=lambda name: self.events.append(("disconnected", name)),
-            on_refused=lambda *refusal: self.events.append(("refused", *refusal)),
             clock=self.clock,
             rng=random.Random(self.name),
             limits=self.limits,
         )
-        self.address = await self.transport.start()
+        self.address = await self.transport.start(listen or f"127.0.0.1:{free_port_pair()}")
         _alive.append(self)
         return self
 
     async def close(self) -> None:
         await self.transport.close()
 
-    def on_message(self, name: str, message: Message) -> None:
+    def acquaintances(self) -> Membership:
+        return self.membership
+
+    def hello_state(self) -> HelloState:
+        return self.state
+
+    def connected(self, name: str) -> None:
+        self.events.append(("connected", name))
+
+    def disconnected(self, name: str) -> None:
+        self.events.append(("disconnected", name))
+
+    def receive(self, name: str, message: Message) -> None:
         self.events.append(("message", name, message))
+
+    def drained(self) -> None:
+        pass
 
     def messages(self) -> list[Any]:
         return [event[2] for event in self.events if event[0] == "message"]

@@ -319,7 +319,7 @@ async def test_a_wiped_disk_is_refused_until_it_is_added_anew(caplog: pytest.Log
     await until(lambda: ("n1", Reason.OTHER_DISK) in wiped.refusals())
     assert wiped.transport.refused_by["n1"].reason == Reason.OTHER_DISK
     await until(lambda: sum(e[0] == "refused" for e in wiped.events) >= 3)
-    assert sum("refused this node" in r.message for r in caplog.records) == 1, "it is logged once, not with every attempt"
+    assert sum("refuses this node" in r.message for r in caplog.records) == 1, "it is logged once, not with every attempt"
     assert wiped.count("connected") == 0
     a.knows([a], index=5)
     a.knows([a, wiped], index=6)
