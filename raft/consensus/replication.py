@@ -63,6 +63,7 @@ class Replication(Elections):
     # -- leading -------------------------------------------------------------------------------------------------------------
 
     def _become_leader(self) -> None:
+        assert self.handed_index <= self.commit_index <= self.raft_log.last_index, "a leader has every committed entry (5.4.1)"
         now = self._clock()
         self._transfer_failed("the node that was to take over was not elected")
         self.set_role(LEADER)

@@ -81,8 +81,10 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
     role: int = _field("_SyncObj__raftState")
     #: Change it with `set_term`.
     term: int = _field("_SyncObj__raftCurrentTerm")
+    #: The last entry known to be durable on a quorum. It only grows, and no entry up to it is ever replaced.
     commit_index: int = _field("_SyncObj__raftCommitIndex")
-    #: The last entry handed over for applying (upstream's lastApplied).
+    #: The last entry handed over for applying (upstream's lastApplied). It only grows.
+    #: Invariant: applied index <= handed_index <= commit_index. An entry is durable here before it is handed over.
     handed_index: int = _field("_SyncObj__raftLastApplied")
 
     def set_role(self, role: int) -> None:

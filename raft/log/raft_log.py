@@ -55,6 +55,15 @@ class RaftLogOptions:
 
 
 class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
+    """A node's log. Invariant: base_index <= durable_index <= last_index.
+
+    base_index      the entry before the first. It is committed, and the state holds it durably. It only grows
+    durable_index   the last entry that survives a power loss. It falls only by `truncate_after` and `reset`
+    last_index      the last appended entry. A full disk takes it back to durable_index
+
+    The terms of the entries never decrease, and none exceeds `term`.
+    """
+
     def __init__(self, directory: str, options: RaftLogOptions, disk: Disk, lock_fd: int) -> None:
         """Use `RaftLog.open`."""
         self._directory = directory
@@ -115,6 +124,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
             self._last = wal.last_index
             self._tail = Tail(self._options.tail_bytes, self._last + 1)
             self._memberships = self._read_memberships()
+            self._check()
         except BaseException:
             wal.close()
             raise
@@ -310,6 +320,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self._terms.trim(point)
         while len(self._memberships) > 1 and self._memberships[1].index <= point:
             del self._memberships[0]
+        self._check()
 
     # -- members, images --------------------------------------------------------------------------------------------------
 
@@ -356,6 +367,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         later = [each for each in self._memberships if each.index > index] if agrees else []
         self._base.save(Base(membership))
         self._memberships = [membership, *later]
+        self._check()
 
     def _cut(self, index: int) -> None:
         self._tail.truncate(index)
@@ -363,6 +375,13 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         while self._memberships[-1].index > index and len(self._memberships) > 1:
             del self._memberships[-1]
         self._last = index
+        self._check()
+
+    def _check(self) -> None:
+        """Assert the invariants, after every step that removes entries. `append` checks its arguments instead."""
+        assert self.base_index <= self.durable_index <= self._last == self._wal.last_index
+        assert self._tail.first <= self._last + 1, "the tail has no gap before the next entry"
+        assert self.base_term <= self.last_term <= self.term
 
     # -- pysyncobj's interface -----------------------------------------------------------------------------------------------
     # Positions count from the base, which appears first as a no-op, so that the log is never empty. Commands are bytes that

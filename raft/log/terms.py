@@ -10,7 +10,7 @@ from bisect import bisect_right
 
 
 class Terms:
-    """Terms never decrease with the index; the caller ensures this."""
+    """Invariant: `_starts` and `_terms` both increase, and run `i` has the entries from `_starts[i]` to the next start."""
 
     __slots__ = ("_starts", "_terms")
 
@@ -24,6 +24,7 @@ class Terms:
 
     def append(self, index: int, term: int) -> None:
         if term != self._terms[-1]:
+            assert term > self._terms[-1]
             self._starts.append(index)
             self._terms.append(term)
 
