@@ -14,7 +14,6 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
-from keelfs.client.operations import FATTR_CTIME
 from keelfs.client.session.meta_client import LeaseRouter, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
 from keelfs.client.session.tls import Access
@@ -168,8 +167,7 @@ class RepeatedChanges:
     def intercept(self, request: pb.Request) -> _Answer | None:
         """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
         unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
-        # A change of only the ctime is an idle one, which another request has made (files/idle_changes.py).
-        is_own = kind in _ONCE and not (kind == "setattr" and request.setattr.valid == FATTR_CTIME)
+        is_own = kind in _ONCE
         request.id = unique if is_own else 0
         first = requests.repeated(unique, f"{self._records.changes.prefix}{kind}") if is_own and requests.earlier else None
         if first is None:

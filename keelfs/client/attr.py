@@ -197,13 +197,6 @@ def with_later_atime(attr: Attr, other: Attr) -> Attr:
     return with_atime(attr, atime_ns) if atime_ns > own_ns and changed_ns <= ctime_ns else attr
 
 
-def with_ctime(attr: Attr, ctime_ns: int) -> Attr:
-    """The attributes after a change that was not reported to the metadata service yet."""
-    raw = bytearray(attr.raw)
-    _put_time(raw, _CTIME_S, _CTIME_NSEC, ctime_ns)
-    return Attr(bytes(raw))
-
-
 def _put_time(raw: bytearray, seconds_at: int, nanoseconds_at: int, time_ns: int) -> None:
     seconds, nanoseconds = divmod(time_ns, NS)
     _I64.pack_into(raw, seconds_at, seconds)

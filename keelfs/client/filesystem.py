@@ -29,7 +29,6 @@ from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
-from keelfs.client.files.idle_changes import UNANSWERED_MAX, IdleChanges
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
 from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -113,11 +112,10 @@ class FileSystem:
         times = self._times = AccessTimes(cache, options.atime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
         self.names = Namespace(cache, self.listings)
-        self._idle = IdleChanges(cache, 0 if options.strong else UNANSWERED_MAX)
-        self.io = FileIo(cache, self.names, self.listings, times, self._idle)
+        self.io = FileIo(cache, self.names, self.listings, times)
         self.reopening = Reopening(cache, self.io)
         self.locks = Locks(cache, self.io)
-        self.attributes = Attributes(cache, self.io, self._idle, clock, options.acl)
+        self.attributes = Attributes(cache, self.io, clock, options.acl)
         self.check_lease = meta.check_lease
         meta.events.reset.subscribe(self.reset)
         meta.events.needs_lease.subscribe(self._needs_lease)
@@ -149,12 +147,11 @@ class FileSystem:
 
     def set_sync(self, sync: bool) -> None:
         """Choose whether every change is durable when its call returns, as with O_SYNC. Applies to open files too."""
-        self.io.sync = self._idle.sync = sync
+        self.io.sync = sync
 
     def set_terms(self, terms: Terms) -> None:
         """Refuse at once what the grant does not allow. Applies to open files too."""
         self.io.terms = None if terms.read_write else terms
-        self._idle.restricted = terms.restricts
 
     def attach_kernel(self, cache: KernelCache) -> None:
         self.cache.attach_kernel(cache)
@@ -179,32 +176,23 @@ class FileSystem:
         return self.io.written_before(ino, fh, count)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
-        sending = self._idle.flush(ino)
         storing = self.io.fsync(ino, fh, datasync)
-        return self._durably(ino, sending, storing)
+        return self.cache.meta.settled(ino) if storing is None else self._settle(ino, storing)
 
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:
-        """Only idle changes need sending: the others were sent when they were made."""
-        return self._durably(ino, self._idle.flush(ino), None)
+        return self.cache.meta.settled(ino)
 
     async def syncfs(self) -> None:
         """Make all changes so far durable, including the dirty data of open files. EIO if a file cannot be stored."""
-        sending = self._idle.flush_all()
         failed = await self._data.store()
-        await self._settle(self.root, *sending)
+        await self._settle(self.root)
         if failed:
             raise FsError(errno.EIO, f"the data of {failed} files could not be stored")
 
-    def _durably(self, ino: int, sending: Awaitable[object] | None, storing: Awaitable[None] | None) -> Awaitable[None] | None:
-        """Wait for both, and until the metadata service has everything."""
-        if sending is None and storing is None:
-            return self.cache.meta.settled(ino)
-        return self._settle(ino, sending, storing)
-
-    async def _settle(self, ino: int, *first: Awaitable[object] | None) -> None:
-        for one in first:
-            if one is not None:
-                await one
+    async def _settle(self, ino: int, storing: Awaitable[None] | None = None) -> None:
+        """Wait for `storing`, and then until the metadata service has everything."""
+        if storing is not None:
+            await storing
         settled = self.cache.meta.settled(ino)
         if settled is not None:
             await settled
@@ -212,7 +200,6 @@ class FileSystem:
     async def close(self) -> None:
         """Store dirty data and finish pending operations. Then `has_lost` tells whether anything could not be stored."""
         self._times.close()
-        self._idle.send_all()
         await self.cache.settled()
         self.has_lost |= bool(await self._data.close())
         await self.cache.settled()

@@ -232,7 +232,7 @@ async def test_a_lock_request_that_waits_for_a_lease_is_not_taken_for_granted(bo
 
 @pytest.mark.parametrize("leased", [False, True])
 async def test_a_fast_clock_does_not_make_a_mount_conflict_with_itself(both: Scene, leased: bool) -> None:
-    """A chmod without effect sets the ctime by the mount's clock. After a failover, that looked like another mount's change."""
+    """A request may set the ctime by the mount's clock. After a failover, that looked like another mount's change."""
     if leased:
         await both.one.take("d")
     ino = await both.one.ino("d/old")

@@ -21,7 +21,6 @@ from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, inode_flags_of, is_named, lacks_xattrs, times_of, without_names
 from keelfs.client.files.file_io import FileIo
-from keelfs.client.files.idle_changes import IdleChanges
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import NAME_MAX, cred_of
 from keelfs.client.files.open_files import OpenFile
@@ -82,13 +81,12 @@ class VirtualXattrs(Protocol):
 class Attributes:
     virtual: VirtualXattrs | None = None  # with warm-up
 
-    def __init__(self, cache: MetadataCache, io: FileIo, idle: IdleChanges, clock: Callable[[], float], acl: bool) -> None:
+    def __init__(self, cache: MetadataCache, io: FileIo, clock: Callable[[], float], acl: bool) -> None:
         self._cache = cache
         self._meta = cache.meta
         self._attrs = cache.attrs
         self._files = cache.files
         self._io = io
-        self._idle = idle
         self._clock = clock
         self._acl = acl
         self._statfs: Recent[int, tuple[float, StatFs]] = Recent(_STATFS_MAX)  # inode -> time of the answer, answer
@@ -122,9 +120,6 @@ class Attributes:
 
     async def ask_server(self, ino: int) -> Attr:
         """Fetch the attributes from the server, even if they are cached."""
-        sending = self._idle.flush(ino)
-        if sending is not None:
-            await sending
         tick = self._attrs.tick
         try:
             response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))
@@ -168,9 +163,6 @@ class Attributes:
             change.atime_s, change.atime_ns = wide_times.split(changes.atime_ns)
             change.mtime_s, change.mtime_ns = wide_times.split(changes.mtime_ns)
             change.ctime_ns = changes.ctime_ns
-        deferred = self._idle.defer(change)
-        if deferred is not None:
-            return self._cache.local(deferred)
         if self._is_rechecked(caller) and _needs_owner(valid):
             try:
                 return await self._as_owner(change, changes, caller, partial(self._change, request, caller))
@@ -290,7 +282,6 @@ class Attributes:
             raise FsError(errno.EPERM)
         if (flags ^ inode_flags_of(attr)) & FIXED_FL and not is_capable(caller, CAP_LINUX_IMMUTABLE):
             raise FsError(errno.EPERM)
-        self._idle.flush(ino)
         change = pb.Request(set_flags=pb.SetFlags(ino=ino, flags=flags, cred=cred_of(caller)))
         file = self._files.get(ino)
         # Data written before the change belongs to the file, even if the file becomes immutable.
@@ -372,7 +363,6 @@ class Attributes:
         return self._as_owner(change, None, caller, send) if change.name in ACL_NAMES and self._is_rechecked(caller) else send()
 
     async def _send_xattr(self, ino: int, request: pb.Request) -> None:
-        self._idle.flush(ino)  # first, because a chown clears capabilities
         tick = self._attrs.tick
         try:
             response = await self._meta.change(request)

@@ -43,7 +43,6 @@ from keelfs.client.attr import (
 )
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
-from keelfs.client.files.idle_changes import IdleChanges
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
@@ -63,15 +62,12 @@ _SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(
-        self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes, idle: IdleChanges
-    ) -> None:
+    def __init__(self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes) -> None:
         self._late = cache.late_holds
         self._late.on_due = self._hold_in_background
         self._cached = cache.opens
         self._cache = cache
         self._times = times
-        self._idle = idle
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
         self.denied = False  # the server denies all access
@@ -561,8 +557,6 @@ class FileIo:
 
     def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
         """What a close waits for when the data is committed."""
-        if self._meta.is_leased(file.ino):
-            self._idle.flush(file.ino)  # now it still joins the file's batch
         drained = None if file.gone else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
         return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
 

@@ -323,8 +323,7 @@ class Replay:
             if error is None:
                 return
             if not has_data:
-                if kind != "setattr" or request.setattr.valid != SetAttrValid.CTIME:
-                    await self._leave_out(kind, attr, error)
+                await self._leave_out(kind, attr, error)
                 return
             is_collapse = kind == "fallocate" and request.fallocate.mode == COLLAPSE_RANGE
             draft = await self._copy(attr, error, attr.fields.size + (request.fallocate.length if is_collapse else 0))
