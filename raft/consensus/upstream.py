@@ -3,9 +3,8 @@
 pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, the set of connected
 nodes, and the log that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
 writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
-into the old code ends in `_shut`. private.py lists every upstream method that is replaced, disabled, or used although it is
-private, with the hash of its source. A test compares it with the installed package, so an upgrade cannot silently change a part
-that we rely on or believe disabled.
+into the old code ends in `_shut`. tests/raft/upstream_methods.py lists every upstream method that is replaced, disabled, or
+used although it is private, with the hash of its source. So an upgrade cannot silently change a part that we rely on.
 
 Not here: any decision. This file only knows where upstream keeps its fields.
 """
@@ -82,8 +81,10 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
     role: int = _field("_SyncObj__raftState")
     #: Change it with `set_term`.
     term: int = _field("_SyncObj__raftCurrentTerm")
+    #: The last entry known to be durable on a quorum. It only grows, and no entry up to it is ever replaced.
     commit_index: int = _field("_SyncObj__raftCommitIndex")
-    #: The last entry handed over for applying (upstream's lastApplied).
+    #: The last entry handed over for applying (upstream's lastApplied). It only grows.
+    #: Invariant: applied index <= handed_index <= commit_index. An entry is durable here before it is handed over.
     handed_index: int = _field("_SyncObj__raftLastApplied")
 
     def set_role(self, role: int) -> None:
