@@ -210,6 +210,15 @@ def test_a_correction_starts_the_grace_of_a_soft_limit_once_and_leaves_nothing_n
     assert world.serve(e.Repair((), (Correction(keys.tree(99), 1, 0, 0),))).errno == errno.ESTALE
 
 
+def test_a_soft_limit_that_is_removed_and_set_again_has_a_new_grace() -> None:
+    """A node must not remember more than the state holds, or one that has restarted in between would come to another state."""
+    world = after("mkdir /a 0755; mkdir /b 0755").world
+    soft = Limits(soft_inodes=1, grace_s=9)
+    for limits in (soft, None, soft):
+        assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, world.root, limits)).errno
+    assert quotas.of_directory(world.txn, world.root).since_ns == world.now_ns
+
+
 # --- background work ---
 
 
