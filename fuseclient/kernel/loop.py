@@ -351,7 +351,7 @@ class KernelDriver:
                 self._mark(unique, Attempt.REPEATED)
                 return
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, caller, value):
-                self._mark(unique, attempt)
+                self._mark(unique, attempt)  # the delay has made a new Pending, which must not be repeated again
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()

@@ -125,7 +125,7 @@ class KeptAcl(NamedTuple):
 
 
 class KeptAccount(NamedTuple):
-    """The usage and limits of a directory, user or group (accounts.py)."""
+    """The usage and limits of a directory, user or group (accounting.py)."""
 
     parent: int  # of a directory: the one above it
     bytes: int
@@ -412,7 +412,7 @@ def ledger_fields(value: bytes) -> tuple[int, int, Settings]:
 @lru_cache(1024)
 def _ledger_settings(rest: bytes) -> Settings | None:
     """Decode what follows the usage, which rarely changes. None if it is damaged."""
-    value = bytes(_LEDGER_USAGE.size) + rest
+    value = bytes(_LEDGER_USAGE.size) + rest  # the layouts are those of whole ledgers
     if len(value) not in _LEDGERS:
         return None
     capacity, capacity_inodes, inline, *more = _LEDGERS[len(value)].unpack(value)[3:]

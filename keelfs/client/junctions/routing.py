@@ -121,6 +121,7 @@ class Junctions:
             self.start_routing()
 
     def start_routing(self) -> None:
+        """Enter the routed state, for good. Every lookup of a junction calls this."""
         self.is_routing = True
         self._enter(self._routed)
 

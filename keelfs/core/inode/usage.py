@@ -63,7 +63,7 @@ def exceeds_soft(limits: Limits | None, used: int, inodes: int) -> bool:
 
 def ledger(txn: ReadTxn, volume: int) -> Ledger:
     """A volume's usage and settings, valid between entries. While an entry is applied, only the settings are current
-    (accounts.py)."""
+    (accounting.py)."""
     value = txn.get(keys.ledger(volume))
     if value is None:
         raise CorruptState(f"volume {volume} has no ledger")

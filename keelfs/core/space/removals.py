@@ -50,10 +50,8 @@ class Removals:
 
     def may_keep(self, inode: Inode, accounts: Iterable[bytes]) -> bool:
         """Whether the budgets of these accounts take the inode, with its contents."""
-        weight, limits = (
-            self._weight(inode),
-            [(key, one.limits) for key in accounts if (one := self._accounts.by_key(key)) is not None],
-        )
+        weight = self._weight(inode)
+        limits = [(key, one.limits) for key in accounts if (one := self._accounts.by_key(key)) is not None]
         return all(one is None or budgets.takes(budgets.of_account(self._txn, key), one, weight) for key, one in limits)
 
     def is_overdrawn(self, key: bytes) -> bool:
