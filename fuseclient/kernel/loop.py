@@ -4,14 +4,7 @@ A result that is available at once is sent at once, also that of a coroutine tha
 answered when it is done, in any order. No request can stop the loop: a refusal is sent as its errno, and anything unexpected is
 logged and sent as EIO.
 
-A caller that is killed while it waits gets EINTR, and the operation continues without it. A change has CHANGE_GRACE_S to
-complete first, since the kernel keeps the directory locked until it is answered. unseen.py cleans up when it completes later.
-Other signals do not end a wait (callers.py says why), except that for a lock: it is cancelled, and ends with EINTR or with the
-lock. Other operations are cancelled only when serving ends.
-
-A program that has exited cannot be killed any more, but its last close may still wait for data to be stored. It is released
-when the metadata service has been away for EXIT_GRACE_S, or within two seconds if a signal ended it. The kernel sends no
-INTERRUPT for direct I/O either, so the same timer also releases its killed callers.
+A caller that is killed while it waits is released (waiting.py), and the operation continues without it.
 
 Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
 
@@ -31,7 +24,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from mmap import mmap
 from time import monotonic
 from types import CoroutineType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from keelfs.base import eager
 from keelfs.base.buffers import Buffer
@@ -44,9 +37,7 @@ from keelfs.client.statistics.meter import Lane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
-from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.codec import ProtocolError
-from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
     DriverOptions,
@@ -58,17 +49,13 @@ from keelfs.fuseclient.kernel.negotiation import (
 )
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
 from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, kept_name, routes
+from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
 
 BUFFER_BYTES: Final = MAX_WRITE_BYTES + p.IN_HEADER_BYTES + p.WRITE_IN.size + 4096
 _READ_AGAIN: Final = frozenset((errno.EINTR, errno.ENOENT))  # ENOENT: the request was withdrawn while being copied
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM))
-CHANGE_GRACE_S: Final = 2.0
-EXIT_GRACE_S: Final = 5.0
-_LOOK_AGAIN_S: Final = 0.25
-_LOOK_FOR_EXITS_S: Final = 1.0
-_UNINTERRUPTED: Final = frozenset((Opcode.FLUSH, Opcode.READ, Opcode.WRITE))
 _ASKS_ATTRIBUTES: Final = frozenset((Opcode.GETATTR, Opcode.STATX))
 _REPEATABLE: Final = _ASKS_ATTRIBUTES | {Opcode.LOOKUP, Opcode.READDIRPLUS}
 #: The kernel caches pages or ACLs of the request's inode. It creates them before the request, and keeps some after an error.
@@ -84,21 +71,8 @@ _DECODERS: Final = codec.decoders(0)
 _write = os.write
 _unpack_header = p.IN_HEADER.unpack_from
 _PIECES_MAX: Final = 1000  # the kernel accepts at most 1024 in one write
-_DROP_NAMES_AT_EINTR: Final = frozenset({Opcode.LOOKUP, Opcode.UNLINK, Opcode.RMDIR, Opcode.RENAME, Opcode.RENAME2})
+_OUTDATED: Final = Attempt.OUTDATED  # the lookup in the class is slow
 _SAME_AS: Final = {Opcode.RENAME2: Opcode.RENAME, Opcode.COPY_FILE_RANGE_64: Opcode.COPY_FILE_RANGE}
-
-
-class Pending(NamedTuple):
-    """A request whose result is awaited."""
-
-    future: asyncio.Future[Any]
-    route: Route
-    ino: int
-    request: Any
-    caller: Caller
-    port: Port
-    tick: int  # of the notifier's `invalidated`, when the wait began
-    omitted_tick: int  # of its omitted invalidations
 
 
 class _AtOnce(list[Buffer]):
@@ -141,18 +115,15 @@ class KernelDriver:
             Opcode.BATCH_FORGET: self._on_batch_forget,
             Opcode.INTERRUPT: self._on_interrupt,
             Opcode.DESTROY: self._on_destroy,
-            Opcode.NOTIFY_REPLY: self._ignore,
+            Opcode.NOTIFY_REPLY: lambda header: None,
         }
         self._root = self._port.root
         self._requests = [0] * (max(Opcode) + 1)
         self._pending: dict[int, Pending] = {}
         self._left: dict[int, Pending] = {}  # operations whose callers are gone
-        self._to_repeat: set[int] = set()  # reads whose pages a drop has skipped
-        self._asked_again: set[int] = set()  # requests for attributes that a change has overtaken
         self._notifier.blockers = self._blockers
-        self._seen_s: dict[int, float] = {}  # requests that the kernel may not interrupt, and when a check first saw them
+        self._callers = CallerWatch(self._pending, self._port, self._leave)
         self._senders: Workers | None = Workers("answer", _SENDERS_MAX)
-        self._watching_exits = False
         self._failures = 0
         self._malformed = 0
         self._interrupted = 0
@@ -188,6 +159,7 @@ class KernelDriver:
             await self._ended
         finally:
             self._loop.remove_reader(self._fd)
+            self._callers.close()
             await self._wind_up()
 
     async def stop(self) -> None:
@@ -349,9 +321,8 @@ class KernelDriver:
             self._complete(unique, pending)
             return
         self._pending[unique] = pending
-        if not self._watching_exits and route.opcode in _UNINTERRUPTED:
-            self._watching_exits = True
-            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
+        if route.opcode in UNINTERRUPTED and not self._callers.exits.is_set:
+            self._callers.watch_exits()
         future.add_done_callback(functools.partial(self._on_done, unique))
         if route.opcode in _ASKS_ATTRIBUTES:
             self._invalid.begin_wait(ino)
@@ -361,40 +332,26 @@ class KernelDriver:
 
     def _on_done(self, unique: int, future: asyncio.Future[Any]) -> None:
         pending = self._pending.pop(unique, None)
-        if unique in self._to_repeat:
-            self._to_repeat.remove(unique)
-            if pending is not None and not future.cancelled() and future.exception() is None:
-                _, route, ino, request, caller, port, *_ = pending
-                again = functools.partial(port.operations.io.read, ino, request.fh, request.offset, request.size)
-                self._answer_later(unique, route, ino, request, caller, _awaited(again), port.doubtful())
-                return
         if pending is not None:
             self._complete(unique, pending)
             return
         left = self._left.pop(unique, None)
         if left is not None:
-            self._end_unseen(left)
-
-    def _end_unseen(self, left: Pending) -> None:
-        """An operation completed after its caller was released with EINTR. Failures are only logged."""
-        future, route, ino, request, _, port, *_ = left
-        try:
-            unseen.succeeded(port, route.opcode, ino, future.result())
-        except (asyncio.CancelledError, FsError) as failure:
-            log.debug("%s failed after its caller was interrupted: %s", route.opcode.name, failure)
-        except Exception:
-            log.exception("%s failed after its caller was interrupted", route.opcode.name)
-        unseen.ended(port, route.opcode, ino, request)
+            unseen.completed(left)
 
     def _complete(self, unique: int, pending: Pending) -> None:
-        future, route, ino, request, caller, port, tick, omitted_tick = pending
+        future, route, ino, request, caller, port, tick, omitted_tick, attempt = pending
         meter, value = self._meter, None
         now_s = 0.0 if meter is None else monotonic()
         try:
             value = future.result()
-            if omitted_tick != self._invalid.omitted.tick and self._asks_again(unique, pending, value):
+            if attempt is _OUTDATED or (omitted_tick != self._invalid.omitted.tick and self._must_repeat(pending, value)):
+                again = functools.partial(route.call, self._port, ino, request, caller)
+                self._answer_later(unique, route, ino, request, caller, _awaited(again))
+                self._mark(unique, Attempt.REPEATED)
                 return
             if port.pages.busy and port is self._port and self._held_back(unique, route, ino, request, caller, value):
+                self._mark(unique, attempt)  # the delay has made a new Pending, which must not be repeated again
                 return
             if tick != self._notifier.invalidated.tick and self._is_overtaken(route, value, tick):
                 port = port.doubtful()
@@ -408,23 +365,20 @@ class KernelDriver:
             self._refuse(unique, route, ino, request, caller, FsError(code, "cancelled"))
         except Exception as error:
             self._refuse(unique, route, ino, request, caller, error)
-        self._asked_again.discard(unique)
         if meter is not None:
             meter.end(unique, now_s, value, self._errno_of(unique))
 
-    def _asks_again(self, unique: int, pending: Pending, value: Any) -> bool:
-        """Repeat a request if its attributes may be older than an omitted invalidation (invalid_inodes.py), or else send that
-        invalidation now. Returns whether the request is repeated.
+    def _mark(self, unique: int, attempt: Attempt) -> None:
+        self._pending[unique] = self._pending[unique]._replace(attempt=attempt)
 
-        That happens once, or a file that changes all the time would starve it. Only the first call for a set-id file makes the
-        check of programs.py, so that call is not repeated."""
-        _, route, ino, request, caller, _, _, tick = pending
-        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, tick)]
+    def _must_repeat(self, pending: Pending, value: Any) -> bool:
+        """Whether to repeat a request because its attributes may be older than an omitted invalidation (invalid_inodes.py).
+        If it cannot be repeated, this sends that invalidation now. Only the first call for a set-id file makes the check of
+        programs.py, so that call cannot."""
+        route = pending.route
+        outdated = [one for one in _described(route, value) if self._invalid.omitted.hit(one, pending.omitted_tick)]
         may_repeat = route.opcode in _REPEATABLE and not (route.opcode == Opcode.GETATTR and replies.is_set_id(value))
-        if outdated and may_repeat and unique not in self._asked_again:
-            self._asked_again.add(unique)
-            again = functools.partial(route.call, self._port, ino, request, caller)
-            self._answer_later(unique, route, ino, request, caller, _awaited(again))
+        if outdated and may_repeat and pending.attempt is Attempt.FIRST:
             return True
         for one in outdated:
             self._notifier.void_answers(one)
@@ -453,12 +407,17 @@ class KernelDriver:
         return any(self._notifier.invalidated.hit(ino, tick) for ino in _described(route, value))
 
     def _blockers(self, ino: int) -> Blockers:
-        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated. A read that is
-        being repeated is left out, or a file that changes all the time would starve it."""
+        """The requests that may block a drop of the file's pages. Marks the reads among them to be repeated, and leaves out
+        those that are being repeated."""
         reads, truncating = [], False
-        for unique, (_, route, file, request, _, port, *_) in self._pending.items():
-            if file == ino and route.opcode == Opcode.READ and port is self._port and not request.flags & os.O_DIRECT:
-                self._to_repeat.add(unique)
+        for unique, (_, route, file, request, *_, attempt) in self._pending.items():
+            if (
+                file == ino
+                and route.opcode == Opcode.READ
+                and attempt is not Attempt.REPEATED
+                and not request.flags & os.O_DIRECT
+            ):
+                self._mark(unique, Attempt.OUTDATED)
                 reads.append((request.offset, request.size))
             elif file == ino and route.opcode == Opcode.SETATTR and request.valid & FATTR_SIZE:
                 truncating = True
@@ -584,53 +543,18 @@ class KernelDriver:
         if pending is not None and pending.route.on_signal is OnSignal.CANCELS:
             self._interrupted += 1
             pending.future.cancel()
-        self._leave_if_dying(unique, round(CHANGE_GRACE_S / _LOOK_AGAIN_S))
-
-    def _leave_if_dying(self, unique: int, looks: int) -> None:
-        """Release a caller that is being killed. The kernel interrupts a request only once, perhaps for a harmless signal, so
-        check again while it waits. `looks`: the number of further checks for which a dying caller still waits for a change."""
-        pending = self._pending.get(unique)
-        if pending is None:
-            return
-        dying = is_dying(pending.caller.pid)
-        if dying and (pending.route.on_signal is OnSignal.LEAVES or not looks):
-            self._leave(unique, KEEPS_NAME if pending.route.opcode in _DROP_NAMES_AT_EINTR else errno.EINTR)
-        elif self._ended is not None and not self._ended.done():
-            self._loop.call_later(_LOOK_AGAIN_S, self._leave_if_dying, unique, looks - dying)
+        self._callers.interrupted(unique)
 
     def _leave(self, unique: int, code: int) -> None:
         self._left[unique] = self._pending.pop(unique)
-        self._asked_again.discard(unique)
         self._interrupted += 1
         self._send_error(unique, code)
         if self._meter is not None:
             self._meter.end(unique, monotonic(), None, code)
 
-    def _look_for_exits(self) -> None:
-        """Release the callers that the kernel cannot interrupt. Data that they have written is stored later."""
-        now_s, is_cut_off = monotonic(), self._port.operations.is_cut_off()
-        waiting = {unique: pending for unique, pending in self._pending.items() if pending.route.opcode in _UNINTERRUPTED}
-        seen_s, self._seen_s = self._seen_s, {unique: self._seen_s.get(unique, now_s) for unique in waiting}
-        dying = functools.cache(is_dying)  # one call of a program may be hundreds of requests
-        for unique in waiting.keys() & seen_s.keys():  # the others have only just begun, and usually end by themselves
-            _, route, _, request, caller, *_ = waiting[unique]
-            pid = caller.pid
-            if route.opcode == Opcode.FLUSH:
-                is_gone = was_killed(pid) or (is_cut_off and now_s - seen_s[unique] >= EXIT_GRACE_S and is_exiting(pid))
-            else:
-                is_gone = bool(request.flags & os.O_DIRECT) and dying(pid)
-            if is_gone:
-                self._leave(unique, errno.EINTR)
-        self._watching_exits = bool(waiting) and self._ended is not None and not self._ended.done()
-        if self._watching_exits:
-            self._loop.call_later(_LOOK_FOR_EXITS_S, self._look_for_exits)
-
     def _on_destroy(self, header: codec.Header) -> None:
         os.write(self._fd, replies.done(header.unique))
         self._end(None)
-
-    def _ignore(self, header: codec.Header) -> None:
-        pass
 
 
 def request_name(opcode: Opcode) -> str:

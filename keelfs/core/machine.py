@@ -34,7 +34,7 @@ from keelfs.core.declaration import Declaration, Despite, DiskUse, Does
 from keelfs.core.entry import Entry, Item, MirrorRecord, Repair, Result
 from keelfs.core.errors import DETERMINISTIC, CorruptState, FsError
 from keelfs.core.snapshots import preserving
-from keelfs.core.space.accounts import UsageAccounting
+from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer
 

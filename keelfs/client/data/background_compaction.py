@@ -9,15 +9,15 @@ Rules
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.data.compaction import BY_ITSELF
 from keelfs.client.data.compactor import Compactor, Gain
 from keelfs.objects.slices import NewSlice
@@ -44,24 +44,24 @@ class _Written:
     replaced_bytes: int = 0
 
 
-class BackgroundCompaction:
-    """See the module docstring. `make` creates the compactor when first needed. `compacted(ino)` is called after a success."""
+class CompactedFiles(Protocol):
+    """The data path whose files are compacted."""
 
-    def __init__(
-        self,
-        make: Callable[[Callable[[int], Awaitable[None]]], Compactor],
-        clock: Clock,
-        busy: Callable[[], bool],
-        compacted: Callable[[int], None],
-    ) -> None:
-        self._make = make
+    def compactor(self, pace: Callable[[int], Awaitable[None]], /) -> Compactor: ...
+    def writers_wait(self) -> bool: ...
+    def compacted(self, ino: int) -> None: ...
+
+
+class BackgroundCompaction:
+    """See the module docstring."""
+
+    def __init__(self, path: CompactedFiles, clock: Clock) -> None:
+        self._path = path
         self._clock = clock
-        self._busy = busy
-        self._compacted = compacted
         self._files: BoundedMap[int, _Written] = BoundedMap(FILES_MAX)  # in the order of first writing
         self._due: dict[tuple[int, int], None] = {}
         self._compactor: Compactor | None = None
-        self._task: asyncio.Task[None] | None = None
+        self._tasks = BackgroundTasks()
         self.gain = Gain()
 
     def written(self, ino: int, slices: Sequence[NewSlice], replaced_bytes: int) -> None:
@@ -86,9 +86,7 @@ class BackgroundCompaction:
 
     async def close(self) -> None:
         """Stop. The compaction under way may or may not take effect; both are correct."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        await self._tasks.close()
 
     def _look(self, ino: int, file: _Written, extents: int, replaced_bytes: int) -> None:
         """Queue chunks that may be worth compacting, and reset their counters."""
@@ -101,12 +99,12 @@ class BackgroundCompaction:
             file.replaced_bytes = 0
         if not file.extents:
             del self._files[ino]
-        if self._due and (self._task is None or self._task.done()):
-            self._task = asyncio.get_running_loop().create_task(self._work(), name="compaction")
+        if self._due and not self._tasks.is_busy:
+            self._tasks.start(self._work(), name="compaction")
 
     async def _work(self) -> None:
         if self._compactor is None:
-            self._compactor = self._make(self._pace)
+            self._compactor = self._path.compactor(self._pace)
         while self._due:
             ino, chunk = next(iter(self._due))
             del self._due[ino, chunk]
@@ -121,9 +119,9 @@ class BackgroundCompaction:
                 continue
             if gain.copied_bytes:
                 self.gain = self.gain.plus(gain)
-                self._compacted(ino)
+                self._path.compacted(ino)
 
     async def _pace(self, copied_bytes: int) -> None:
         await self._clock.sleep(copied_bytes / RATE_BYTES_S)
-        while self._busy():
+        while self._path.writers_wait():
             await self._clock.sleep(_BUSY_S)

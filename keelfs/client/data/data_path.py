@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
-from keelfs.base.clock import Clock, LoopClock, Timer
+from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.workers import Workers
@@ -33,7 +33,6 @@ from keelfs.objects.slices import ZEROS, ChunkMap, NewSlice
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.block_cache import BlockCache
-    from keelfs.client.data.processes.tier import DataProcesses
     from keelfs.client.group.cache_group import CacheGroup
 
 _TICK_S: Final = 1.0
@@ -52,7 +51,7 @@ class ReadObserver(Protocol):
 
 
 class StoreDataPath:
-    """data_api.DataPath on an object store. The caller closes the store, the cache and the processes, after `close`."""
+    """data_api.DataPath on an object store. The caller closes the store and the cache, after `close`."""
 
     def __init__(
         self,
@@ -67,7 +66,6 @@ class StoreDataPath:
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
         group: CacheGroup | None = None,
-        processes: DataProcesses | None = None,
         shares: Transfers | None = None,
     ) -> None:
         """`threads` replaces all thread pools. `urls`: those that `store` uses. `log`: makes one for an inode.
@@ -90,18 +88,15 @@ class StoreDataPath:
             group=group,
             urls=urls,
             workers=threads,
-            processes=processes,
             shares=shares,
         )
         self.compacts = True  # in the background
-        self._compaction = BackgroundCompaction(
-            self.compactor, self._clock, lambda: self.transfers.budget.over, self._compacted
-        )
+        self._compaction = BackgroundCompaction(self, self._clock)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
         self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
-        self._timer: Timer | None = None
+        self._alarm = Alarm(self._tick, self._clock)
 
     def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
         """The parts that fill the caches (warmup/serving.py)."""
@@ -131,8 +126,7 @@ class StoreDataPath:
     async def close(self) -> int:
         """Flush every file and stop. Data that cannot be flushed is discarded, and an error is logged. Returns the number of
         such files."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._alarm.close()
         await self._compaction.close()
         files = list(self._files.values())
         for file in files:
@@ -174,8 +168,8 @@ class StoreDataPath:
     def _dirtied(self, file: StoredFile) -> None:
         self._due_s.pop(file, None)
         self._due_s[file] = self._clock.time() + self._settings.flush_after_s
-        if self._timer is None:
-            self._timer = self._clock.call_later(_TICK_S, self._tick)
+        if not self._alarm.is_set:
+            self._alarm.set(_TICK_S)
 
     def _pressed(self) -> None:
         """The buffer is full and nothing is being uploaded: flush the oldest file."""
@@ -214,10 +208,13 @@ class StoreDataPath:
 
     async def _relieve(self, ino: int, chunk: int) -> bool:
         has_changed = await self.compactor().relieve(ino, chunk)
-        self._compacted(ino)
+        self.compacted(ino)
         return has_changed
 
-    def _compacted(self, ino: int) -> None:
+    def writers_wait(self) -> bool:
+        return self.transfers.budget.over
+
+    def compacted(self, ino: int) -> None:
         file = self._files.get(ino)
         if file is not None:
             file.forget_maps()
@@ -225,7 +222,6 @@ class StoreDataPath:
     # background flushes
 
     def _tick(self) -> None:
-        self._timer = None
         now_s = self._clock.time()
         for file, due_s in list(self._due_s.items()):
             if not file.dirty:
@@ -233,7 +229,7 @@ class StoreDataPath:
             elif due_s <= now_s and file not in self._flushing:
                 self._flush_in_background(file)
         if self._due_s:
-            self._timer = self._clock.call_later(_TICK_S, self._tick)
+            self._alarm.set(_TICK_S)
 
     def _flush_in_background(self, file: StoredFile) -> None:
         task = asyncio.get_running_loop().create_task(self._try_flush(file))
