@@ -62,9 +62,8 @@ class ObjectRequests:
         if self._under_way[stream.session] >= REQUESTS_MAX:
             raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
         self._under_way[stream.session] += 1
-        stream.in_flight += 1
         raw = request.SerializeToString()  # it waits encoded
-        stream.lane.hold(_TASK_BYTES + len(raw))
+        stream.lane.suspend(_TASK_BYTES + len(raw))
         self._tasks.start(self._answer(stream, request.id, request.WhichOneof("op") or "", raw, damaged))
 
     def end(self) -> None:
@@ -111,11 +110,10 @@ class ObjectRequests:
             stream.end(broken(str(error)))
         except Exception as error:
             self._resources.on_fatal(error)
-        stream.lane.resume(lambda: None, _TASK_BYTES + len(raw))
+        stream.lane.release(_TASK_BYTES + len(raw))
         self._under_way[stream.session] -= 1
         if not self._under_way[stream.session]:
             del self._under_way[stream.session]
-        stream.in_flight -= 1
         stream.wake()
 
     async def probe_store(self, stream: Stream, m: pb.ProbeStore) -> pb.Response:

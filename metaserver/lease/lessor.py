@@ -93,7 +93,7 @@ class Lessor:
         request_id = request.id  # the request itself may be large
 
         def answer(is_open_elsewhere: bool) -> None:
-            stream.in_flight -= 1
+            stream.lane.release()
             if is_open_elsewhere and not is_load and self.table.get(directory.ino) is lease:
                 self.table.drop(stream.session, (directory.ino,))
             if not is_open_elsewhere and self.table.get(directory.ino) is lease:
@@ -102,7 +102,7 @@ class Lessor:
                 wire.encode_error(stream.frame, request_id, FsError(errno.EAGAIN, "another mount uses the directory"))
             stream.wake()
 
-        stream.in_flight += 1
+        stream.lane.suspend()
         self.interest.evict(stream.session, directory, files, answer)
 
     def _reserve(self, stream: Stream, owners: Sequence[int]) -> None:

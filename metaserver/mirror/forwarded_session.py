@@ -153,7 +153,7 @@ class ForwardedSession:
             return here
         if there.requests or frame.released or frame.detach:
             if self._stream is not None:
-                self._stream.in_flight += expected
+                self._stream.lane.suspend(count=expected)
             self._send(there)
         return here
 
@@ -228,7 +228,7 @@ class ForwardedSession:
         stream.frame.now_ns = frame.now_ns
         for response in frame.responses:
             if response.id < _OWN_ID:
-                stream.in_flight -= 1
+                stream.lane.release()
                 stream.frame.responses.append(response)
                 stream.account(response.ByteSize())
             elif response.id in self._asked:

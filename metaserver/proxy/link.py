@@ -197,7 +197,7 @@ class Outlet:
             self._frames.append(raw)
             held_bytes += len(raw) + HELD_FRAME_BYTES
         if held_bytes:
-            self._lane.hold(held_bytes)  # beyond its identity's limit, this ends the stream
+            self._lane.suspend(held_bytes, count=0)  # beyond its identity's limit, this ends the stream
 
     def send_next(self) -> None:
         """It is this channel's turn."""
@@ -205,10 +205,10 @@ class Outlet:
             self._link.send(id=self._channel, frame=(raw := self._frames.popleft()))
             if self._frames:
                 self._link.waiting.append(self)
-            self._lane.resume(lambda: None, len(raw) + HELD_FRAME_BYTES)
+            self._lane.release(len(raw) + HELD_FRAME_BYTES, count=0)
 
     def clear(self) -> None:
         """Drop what waits. The stream has ended."""
         frames, self._frames = self._frames, deque()
         if frames:
-            self._lane.resume(lambda: None, sum(map(len, frames)) + len(frames) * HELD_FRAME_BYTES)
+            self._lane.release(sum(map(len, frames)) + len(frames) * HELD_FRAME_BYTES, count=0)

@@ -171,7 +171,7 @@ class ProxiedSession:
             self._channel.close()
         if self.stream is not None:
             self._proxy.reattaches.discard(self.stream, self._name)
-            self.stream.lane.resume(lambda: None, sum([size for size, _ in self._unanswered.values()]))
+            self.stream.lane.release(sum([size for size, _ in self._unanswered.values()]), len(self._unanswered))
         self._unanswered.clear()
 
     # --- to the leader ---
@@ -244,8 +244,7 @@ class ProxiedSession:
         if request.id in self._unanswered:
             raise wire.FrameError(f"two unanswered requests have the id {request.id}")
         self._unanswered[request.id] = size, kind
-        stream.in_flight += 1
-        stream.lane.hold(size)
+        stream.lane.suspend(size)
         self.may_lease |= kind in _LEASING
         self._may_await_lock |= kind in _LOCKING
         if kind == "open":
@@ -275,7 +274,6 @@ class ProxiedSession:
         for response in frame.responses:
             size, kind = self._unanswered.pop(response.id, (0, ""))
             freed += size
-            stream.in_flight -= 1
             if kind in _SHOWING and response.attr:
                 self._watch(stream, response.attr)
             stream.frame.responses.append(response)
@@ -284,8 +282,7 @@ class ProxiedSession:
         stream.frame.now_ns = frame.now_ns
         stream.frame.renewed |= frame.renewed
         stream.wake()
-        if freed:
-            stream.lane.resume(lambda: None, freed)
+        stream.lane.release(freed, len(frame.responses))
 
     def _watch(self, stream: Stream, attr: bytes) -> None:
         """The mount may cache an inode that the leader has shown it. The state here may be newer already."""

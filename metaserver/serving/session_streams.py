@@ -39,6 +39,7 @@ from keelfs.metaserver.replica.writes import VolumeFrozen, Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims
 from keelfs.metaserver.serving.attachments import Attachments
+from keelfs.metaserver.serving.changes import Changes
 from keelfs.metaserver.serving.cold_requests import ColdRequests
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.queries import Queries
@@ -114,7 +115,21 @@ class SessionStreams:
         self._forwarded: dict[Stream, Forwarded] = {}  # at a mirror or a proxy
         self._renewals = Renewals(attachments.barrier, self.ending_of, self._leases.may_hold)
         cold = ColdRequests(resources.prefetcher, queries.txn)
-        self._requests = Requests(queries, cold, writes, locks, acknowledgements, resources.policy, self)
+        lessor = queries.lessor
+        changes = Changes(
+            queries,
+            writes,
+            lessor.table,
+            lessor.admission,
+            lessor,
+            queries.clones,
+            queries.deletes,
+            queries.reservations,
+            locks,
+            acknowledgements,
+            self.ending_of,
+        )
+        self._requests = Requests(queries, changes, cold, acknowledgements, resources.policy, self)
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
         self._tasks = BackgroundTasks()
         self._closed: Ending | None = None
@@ -583,18 +598,18 @@ class SessionStreams:
         if (forwarded := self._forwarded.get(stream)) is not None:
             self._pass_on(session, stream, forwarded, frame, requests)
         elif requests:
-            self._requests.carry_out(session, stream, requests)
+            self._requests.execute(session, stream, requests)
 
     def _pass_on(
         self, session: LiveSession, stream: Stream, forwarded: Forwarded, frame: meta_pb2.ClientFrame, requests: list[bytes]
     ) -> None:
-        """Forward a frame, and carry out the requests that stay here. A long one takes several steps."""
+        """Forward a frame, and execute the requests that stay here. A long one takes several steps."""
         if rest := requests[(count := wire.decodable_together(requests)) :]:
             last = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)
             frame.detach = False
             stream.lane.interrupt(partial(self._pass_on, session, stream, forwarded, last, rest))
         if here := forwarded.pass_on(frame, requests[:count]):
-            self._requests.carry_out(session, stream, here)
+            self._requests.execute(session, stream, here)
 
     def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
         """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""

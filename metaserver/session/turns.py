@@ -12,7 +12,8 @@ takes microseconds, so an identity loses time only to others that have work. Wit
     its next change waits for the disk          the end of the prefetch (`after`)
 
 A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
-to `interrupt`. A request that has waited for a lease or a read barrier comes back through `resume`.
+to `interrupt`. A request that waits for anything else counts from `suspend` to `resume` or `release`, and a change in the log
+from `begin_write` to `end_write`. Nothing else counts requests or their memory.
 
 Nothing is refused or reordered here. Renewals and acknowledgements never enter a lane.
 
@@ -30,6 +31,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
 from keelfs.metaserver.limits.throttle import Throttle
+from keelfs.metaserver.limits.weights import UNIT_S
 from keelfs.metaserver.session.endings import OVERFULL
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 
@@ -254,8 +256,39 @@ class Lane:
         self.hold(self._running_bytes)
         self._wait()
 
-    def resume(self, work: Callable[[], None], size: int = 0) -> None:
-        """Run `work` before all frames, at once if possible. Until then, `size` bytes stay held."""
+    def suspend(self, size: int = 0, count: int = 1) -> None:
+        """Count requests that wait outside the lane, and their memory. Pass the same numbers to `resume` or `release`."""
+        self.stream.in_flight += count
+        if size:
+            self.hold(size)
+
+    def release(self, size: int = 0, count: int = 1) -> None:
+        """Stop counting suspended requests that need no further turn."""
+        if size:
+            self.resume(lambda: None, size, count)
+        else:
+            self.stream.in_flight -= count
+
+    def begin_write(self, weight: int) -> None:
+        """Count a change that waits for its result, and charge the time that it will take."""
+        self.stream.in_flight += 1
+        self.throttle.changes += weight > 0
+        self.share.writes += weight
+        self.share.debt_s += weight * UNIT_S
+
+    def end_write(self, weight: int) -> None:
+        """Stop counting a change, and wake the lanes that may have waited for its place."""
+        self.stream.in_flight -= 1
+        if weight:
+            self.throttle.answered()
+        share = self.share
+        share.writes -= weight
+        if share.lanes or share.writers:
+            share.wake()
+
+    def resume(self, work: Callable[[], None], size: int = 0, count: int = 1) -> None:
+        """Run the `work` of suspended requests before all frames, at once if possible. Until then, `size` bytes stay held."""
+        self.stream.in_flight -= count
         if self.stream.ending is not None:
             self.hold(-size)
             self.share.wake()  # another lane may wait in `wait_for_capacity`

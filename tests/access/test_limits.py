@@ -19,7 +19,7 @@ from keelfs.core import invariants
 from keelfs.core.lock.locks import F_WRLCK
 from keelfs.metaserver.port.listener import PortLimits
 from keelfs.metaserver.serving import attachments
-from keelfs.metaserver.serving.requests import RESULTS_MAX
+from keelfs.metaserver.serving.changes import RESULTS_MAX
 from keelfs.metaserver.session import budgets, lock_counts, open_files, sessions, turns
 from keelfs.metaserver.session.endings import OVERFULL, OVERWATCHED, SLOW, UNACKNOWLEDGED
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox

@@ -18,7 +18,7 @@ from keelfs.core.ops import snapshot
 from keelfs.core.reads import Doomed
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.background import schedules
-from keelfs.metaserver.serving import cold_requests, requests
+from keelfs.metaserver.serving import changes, cold_requests
 from keelfs.metaserver.session import delete_leases
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED
 from keelfs.metaserver.store import prefetcher
@@ -81,7 +81,7 @@ async def test_many_schedules_delay_only_those_of_their_identity(site: Site, mon
 
 
 async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "IDENTITY_RESULTS_MAX", 40_000)
+    monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 40_000)
     greedy, modest = await tenants(site)
     await site.client("greedy").peer(subdir=b"greedy")
     assert not (await modest.change(seq=30_000, lease_ids=pb.LeaseIds(kind=2, count=1))).errno

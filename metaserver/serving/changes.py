@@ -1,0 +1,236 @@
+"""Checks the changes that clients send, submits them to the write queue, and answers them when their entry is applied.
+
+A change takes effect exactly once, and its client learns that result however often it sends the change. So no check answers by
+itself: every refusal goes through `Changes.refuse`.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from keelfs.core import machine
+from keelfs.core.entry import (
+    ROOT,
+    Clone,
+    CommitSlices,
+    CompactChunk,
+    CreateFiles,
+    Item,
+    LeaseIds,
+    MkDir,
+    Op,
+    Repack,
+    Result,
+    SetLock,
+)
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.lock.locks import F_UNLCK
+from keelfs.metaserver.access.caller import name_of
+from keelfs.metaserver.background.clones import Clones
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.lessor import Lessor
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits.walks import seconds_of
+from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_GROUPS, UNIT_S
+from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.metaserver.serving import read_only
+from keelfs.metaserver.serving.queries import Queries
+from keelfs.metaserver.session.acknowledgements import Acknowledgements
+from keelfs.metaserver.session.cache_interest import changes_data
+from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
+from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
+from keelfs.metaserver.session.open_files import too_many_open
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+from keelfs.raft.errors import ReplicationError
+
+#: How far a seq may be ahead of the acknowledged one. The state keeps the results in between.
+RESULTS_MAX: Final = 1 << 18
+#: The streams of one identity divide this among them. Each keeps RESULTS_MIN, which is twice what a mount has in flight.
+IDENTITY_RESULTS_MAX: Final = 1 << 22
+RESULTS_MIN: Final = 8192
+_ADD_SLICES: Final = frozenset((CommitSlices, CreateFiles, CompactChunk, Repack))
+
+
+def _results_max(stream: Stream) -> int:
+    return min(IDENTITY_RESULTS_MAX // (len(stream.budget.levels[0].streams) or 1), RESULTS_MAX)
+
+
+def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
+    if isinstance(answer, FsError):
+        wire.encode_error(stream.frame, request.id, answer)
+    else:
+        wire.encode_result(stream.frame, request.id, answer)
+
+
+def _answer_in_snapshot(queries: Queries, session: LiveSession, op: Op) -> Result | None:
+    """The result of a change that concerns a snapshot; None if the core decides it. Raises FsError."""
+    try:
+        return read_only.answer(queries.txn, session.volume, op)
+    except CorruptState as damage:
+        raise queries.damaged(session, type(op).__name__, damage) from damage
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """The changes of one leadership. `ending_of`: how a stream ends if the outcome of a change is unknown."""
+
+    queries: Queries
+    writes: Writes
+    leases: LeaseTable
+    admission: Admission
+    lessor: Lessor
+    clones: Clones
+    deletes: Deletes
+    reservations: Reservations
+    locks: LockCounts
+    acknowledgements: Acknowledgements
+    ending_of: Callable[[ReplicationError], Ending]
+
+    def execute(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        """Check a change that the guard has allowed, and submit or refuse it."""
+        seq, acked_seq = request.seq, session.acked_seq
+        is_ahead = seq - acked_seq > RESULTS_MIN and seq - acked_seq > _results_max(stream)
+        if is_ahead and not self.clones.is_running(session.id, acked_seq + 1):
+            stream.end(UNACKNOWLEDGED)
+            return
+        if request.at_ns and self.leases.is_late(session.id):
+            request.late = True
+            raw = request.SerializeToString()
+        try:
+            if not seq:
+                raise FsError(errno.EINVAL, f"{kind} without seq")
+            if seq >= 1 << 63:  # a link to a proxy carries it with a sign
+                raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
+            op = wire.accept(request, kind)
+        except FsError as error:
+            self.refuse(session, stream, request, error)
+            return
+        item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late)
+        try:
+            answer = self._check(session, stream, request, kind, item)
+            is_answered = answer is not None and self.refuse(session, stream, request, answer, may_be_logged=True)
+        except FsError as error:  # kept in a variable, it would form a cycle with this frame, and keep the request in memory
+            is_answered = self.refuse(session, stream, request, error, may_be_logged=True)
+        if not is_answered:
+            self._submit(session, stream, request, kind, raw, item)
+
+    def refuse(
+        self,
+        session: LiveSession,
+        stream: Stream,
+        request: meta_pb2.Request,
+        answer: Result | FsError,
+        *,
+        may_be_logged: bool = False,
+    ) -> bool:
+        """Answer a change without logging it. Returns False if it was sent before: then it must get its first result, because
+        its own effect may be what a check has objected to. If it `may_be_logged`, the caller submits it for that, so that
+        the observers see it too. Otherwise it gets the result here."""
+        if may_be_logged:
+            if self.writes.is_again(session.id, request.seq):
+                return False
+        elif (first := machine.find_result(self.queries.txn, session.id, request.seq)) is not None:
+            self.admission.end(session.id, request.seq)
+            _encode(stream, request, first)
+            return False
+        _encode(stream, request, answer)
+        return True
+
+    def _check(
+        self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, item: Item
+    ) -> Result | FsError | None:
+        """The answer to a change that is not to be logged; None if it is. Raises FsError, which is an answer too."""
+        op, refusal = item.op, None
+        # The mount has made it under a lease, or before its session expired.
+        if (item.at_ns or request.seen) and (conflict := self.admission.conflict(session.id, request, kind)) is not None:
+            return conflict
+        # A journal's `.snapshots` is older than the snapshots, and hides them.
+        if not item.at_ns and read_only.may_concern(op) and (result := _answer_in_snapshot(self.queries, session, op)):
+            return result
+        if machine.OPS[type(op)].opens:
+            refusal = too_many_open() if self.queries.open_files.is_full(item.session, leased=item.at_ns != 0) else None
+        elif type(op) is SetLock and op.type != F_UNLCK:
+            refusal = too_many_locks() if self.locks.is_full(item.session) else None
+        elif type(op) is LeaseIds:
+            refusal = stream.budget.take_numbers(op.count)
+        elif type(op) in _ADD_SLICES and not item.at_ns:
+            slices = len(op.slices) if type(op) is CommitSlices else len(op.files) if type(op) is CreateFiles else 1
+            refusal = self.deletes.refusal(stream.volume, self.queries.txn, name_of(session.identity), slices)
+        if refusal is None and stream.guard is not None:
+            self.admission.growth.begin(session, stream.guard.subtree, request, kind)
+        return refusal
+
+    def _submit(
+        self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes, item: Item
+    ) -> None:
+        """Charge a change to its lane, and queue it for the log."""
+        op = item.op
+        if not item.at_ns or self.leases.is_late(session.id):
+            self.admission.begin(stream, request, kind)
+        extra = EXTRA.get(type(op))
+        weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
+        if session.volume in self.writes.long_walks and type(op) is not Clone:
+            weight += int(seconds_of(self.queries.txn, op) / UNIT_S)
+        if len(raw) > wire.VERBATIM_BYTES_MAX:
+            raw = wire.without_padding(request, kind)
+            weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
+        done = partial(self._answer, stream, request.id, item, weight)
+        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).room:
+            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.room)
+            done = partial(self._answer_commit, item, done)
+        stream.lane.begin_write(weight)
+        if type(op) is Clone:
+            self.clones.submit(item, raw, session.volume, done, [one.clones for one in stream.budget.levels[::-1]])
+        else:
+            self.writes.submit(item, raw, done, session.volume)
+
+    def _answer_commit(self, item: Item, done: Done, outcome: Result | ReplicationError) -> None:
+        """Answer a commit that uses a quota reservation. If it was refused before it was logged, the reservation stays."""
+        self.reservations.stays(item.session, item.seq)
+        done(outcome)
+
+    def _answer(self, stream: Stream, request_id: int, item: Item, weight: int, outcome: Result | ReplicationError) -> None:
+        """Queue the result of a change for the next frame, as soon as no other mount shows the old state. The author of a
+        change of contents waits for that by itself."""
+        stream.lane.end_write(weight)
+        if stream.guard is not None:
+            self.admission.growth.end(item.session, stream.volume, item.seq, answered=isinstance(outcome, Result))
+        if not isinstance(outcome, Result):
+            stream.end(self.ending_of(outcome))
+            return
+        self.admission.end(item.session, item.seq, outcome)
+        if outcome.errno == errno.ESTALE and stream.ending is not None:
+            return  # the session has expired first; the client sends the change again when it has woken the session
+        if not self.acknowledgements.is_unheard(item.session, item.seq):
+            self._return_result(stream, request_id, item, outcome)
+        elif changes_data(item.op):
+            self._return_result(stream, request_id, item, outcome)
+            stream.frame.responses[-1].unheard = True
+        else:
+
+            def acknowledged() -> None:
+                stream.lane.release()
+                self._return_result(stream, request_id, item, outcome)
+
+            stream.lane.suspend()
+            self.acknowledgements.answer(item.session, item.seq, acknowledged)
+
+    def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
+        if stream.ending is not None and type(item.op) is LeaseIds:
+            return  # the numbers may need a new data key, so the client must attach and ask again
+        if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
+            stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))
+        else:
+            wire.encode_result(stream.frame, request_id, result)
+        if type(item.op) is MkDir and result.inode is not None and not result.again:
+            self.lessor.add_to_answer(stream, result.inode)
+        stream.wake()
