@@ -59,7 +59,7 @@ async def _leader(server: Server) -> _Leader | None:
         return None
     resources, members = server.resources, server.admin.members().members
     resources.totals.relabel(server.store)
-    labels, sessions = resources.totals.labels, state.streams.all_sessions()
+    labels, sessions = resources.totals.labels, state.tables.all_sessions()
     connected, expiries = Counter(dict.fromkeys(labels.values(), 0)), []
     async for one in paced(sessions):
         connected[labels.get(one.volume, OTHER)] += one.stream is not None
@@ -145,7 +145,7 @@ async def _mounts(server: Server) -> Mapping[str, report_pb2.MountReport] | None
         return None
     totals = server.resources.totals
     labels = totals.labels
-    return await reports.sums(totals.mounts, state.streams.all_sessions(), lambda it: labels.get(it, OTHER), labels.values())
+    return await reports.sums(totals.mounts, state.tables.all_sessions(), lambda it: labels.get(it, OTHER), labels.values())
 
 
 #: After LEADER, which brings the labels up to date.

@@ -239,7 +239,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
     async def _mounts(self, leader_state: LeaderState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
         """The sessions of a volume, or of ALL. `number`: only this one."""
         now_s, version, ttl_s = self._resources.clock(), __version__, leader_state.sessions.ttl_s
-        sessions = [one for one in leader_state.streams.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
+        sessions = [one for one in leader_state.tables.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
         async for one in paced(sessions):
             claim = claims.marked(self._txn, one.root).claim
             yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim)

@@ -391,7 +391,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         if request.ByteSize() > _STALL_BYTES_MAX:
             raise AdminError(errno.EINVAL, "invalid", f"a stall is described in at most {_STALL_BYTES_MAX} bytes")
         if self._resources.stalls.note(request, is_own=False) and (leader_state := self._leadership.leader_state) is not None:
-            leader_state.streams.refuse_stalled(request)
+            leader_state.supervision.refuse_stalled(request)
         return admin_pb2.NoteStallReply()
 
     @streaming

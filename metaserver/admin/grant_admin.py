@@ -103,9 +103,9 @@ class GrantAdmin(AdminPortService):
         except FsError as error:
             if error.errno != errno.ENOSPC:
                 raise
-            streams = self._leader_state().streams
+            supervision = self._leader_state().supervision
             self._resources.policy.suspended.update(gone)
-            streams.review_name(op.name)
+            supervision.review_name(op.name)
             message = (
                 f"the revocation is in effect at this leader, but could not be saved: {error.detail}. A restart or a new "
                 "leader undoes it, and mirrors do not know it. Free some space, and revoke again"

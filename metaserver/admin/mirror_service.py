@@ -247,7 +247,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             check_volume_name(one.partition("/")[0])
         leader_state = self._leader_state()
         await leader_state.mirroring.copying.set_store(request.url, tuple(request.only))
-        leader_state.streams.end_streams(MOVED)
+        leader_state.tables.streams.end_all(MOVED)
         return changelog_pb2.SetStoreReply()
 
     @answering

@@ -177,7 +177,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
             told.set_aside.add(client=client, path=path, place=place)
         told.inodes_shared = leader_state.tables.interest.watches
-        listed = leader_state.streams.all_sessions()
+        listed = leader_state.tables.all_sessions()
         if brief:
             listed = await _count_by_ca(told, listed)
         async for one in sessions(store, leader_state, listed):

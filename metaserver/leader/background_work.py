@@ -24,9 +24,8 @@ from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.deleter import Deleter
 from keelfs.metaserver.data.object_requests import ObjectRequests
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.leader.session_tables import SessionTables
+from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
-from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.delete_leases import Deletes
@@ -46,9 +45,8 @@ class BackgroundWork:
     def __init__(
         self,
         resources: ServerResources,
-        tables: SessionTables,
+        tables: LeaderTables,
         writes: Writes,
-        leases: LeaseTable,
         stores: StoreWatch,
         backups: VolumeBackups,
         copied_ns: Callable[[], int | None],
@@ -58,7 +56,7 @@ class BackgroundWork:
         self._resources = resources
         self._sessions = tables.sessions
         self._writes = writes
-        self._leases = leases
+        self._leases = leases = tables.leases
         self._stores = stores
         self._backups = backups
         self._owns_data = owns_data

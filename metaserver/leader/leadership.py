@@ -92,7 +92,7 @@ class Leadership:
 
     def proxy(self, *, if_in_use: bool) -> SessionStreams | None:
         """The handler for streams that any node may serve. `if_in_use`: only if it has some."""
-        if if_in_use and (self.proxy_state is None or not len(self.proxy_state.streams)):
+        if if_in_use and (self.proxy_state is None or not len(self.proxy_state.tables.streams)):
             return None
         if self.proxy_state is None and self.cluster is not None and self.may_proxy():
             self.proxy_state = ProxyState(self._resources, self.cluster)
@@ -239,7 +239,7 @@ class Leadership:
         proxy, self.proxy_state = self.proxy_state, None
         if proxy is not None:
             self._subscribe()
-            proxy.end(ending, Stopped(ending.detail))
+            proxy.end(ending)
             self._past.append(proxy)
 
     @property
@@ -258,8 +258,8 @@ class Leadership:
         leader_state, self.leader_state = self.leader_state, None
         assert leader_state is not None
         self._subscribe()
-        streams = len(leader_state.streams)
-        leader_state.end(ending, error)
+        streams = len(leader_state.tables.streams)
+        leader_state.step_down(ending, error)
         self._past = [one for one in self._past if not one.is_stopped] + [leader_state]
         if self.cluster is not None:
             _log.info("this node no longer leads", node=self._name, leader_state=self.leaderships, streams=streams)

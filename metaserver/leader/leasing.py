@@ -9,11 +9,10 @@ from typing import Final
 from keelfs.core import keys, reads
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.leader.session_tables import SessionTables
+from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.lessor import Lessor
-from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.settings import is_synchronous
@@ -26,14 +25,13 @@ class Leasing:
     def __init__(
         self,
         resources: ServerResources,
-        leases: LeaseTable,
-        tables: SessionTables,
+        tables: LeaderTables,
         writes: Writes,
         stores: StoreWatch,
         owns_data: Callable[[], bool],
     ) -> None:
         self._txn = resources.store
-        self._leases = leases
+        self._leases = leases = tables.leases
         self._writes = writes
         writes.is_late = leases.is_late
         self._stores = stores

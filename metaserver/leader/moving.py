@@ -8,30 +8,45 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.cluster import moves
 from keelfs.core.entry import Entry, Item, LeaveVolume, RaiseNumbers, ReceiveVolume, Result
 from keelfs.core.model import Session
+from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.groups.calls import UnknownGroup
 from keelfs.metaserver.groups.catalog import Catalog
 from keelfs.metaserver.groups.departure import Answer, Departure, Source, Unanswered
-from keelfs.metaserver.leader.serving_state import ServingState
+from keelfs.metaserver.leader.background_work import BackgroundWork
+from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 
 _CALL_S: Final = 5.0
 
 
+class Leader(Protocol):
+    """The part of LeaderState that moves use."""
+
+    is_mirror: bool
+    writes: Writes
+    tables: LeaderTables
+    stores: StoreWatch
+    background: BackgroundWork
+
+    def copied_ns(self) -> int | None: ...
+
+
 class Moving:
     """`departures`: by volume. A mirror only follows its source's moves."""
 
-    def __init__(self, resources: ServerResources, serving: ServingState, tasks: LeaderTasks, catalog: Catalog) -> None:
+    def __init__(self, resources: ServerResources, serving: Leader, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
         self._serving = serving
         self._tasks = tasks
@@ -95,9 +110,9 @@ class Moving:
         return [keys.number_at(key) for key, value in found if codec.root_of_session(value)[0] == volume]
 
     def _let_go(self, volume: int) -> None:
-        """The streams have ended already (serving/session_streams.py)."""
+        """The streams have ended already (session/stream_table.py)."""
         self._serving.background.clones.give_up(volume)
-        self._serving.sessions.unload(self._sessions_of(volume))
+        self._serving.tables.sessions.unload(self._sessions_of(volume))
 
     def _take_over(self, volume: int) -> None:
         serving = self._serving
@@ -105,5 +120,5 @@ class Moving:
         serving.tables.reservations.forget_limits(volume)
         serving.stores.reload(volume)
         serving.background.begin_grace(volume)
-        serving.sessions.load(sessions)
-        serving.leases.load([one for one in sessions if not one.dormant])
+        serving.tables.sessions.load(sessions)
+        serving.tables.leases.load([one for one in sessions if not one.dormant])

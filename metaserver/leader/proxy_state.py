@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-from keelfs.core.cluster import mirror
+from typing import Final
+
 from keelfs.core.entry import Item, ReceiveVolume, Result
+from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
 from keelfs.metaserver.proxy.shared_leases import SharedLeases
 from keelfs.metaserver.proxy.uplink import CurrentLink
 from keelfs.metaserver.replica.observers import Handlers, Observer
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.raft.api import ClusterControl
+
+_READ_ONLY: Final = "this mount was started while the cluster had no leader, and can only read its snapshot"
 
 
 class ProxyState(ServingState):
     """`cluster` tells which node leads, and when it was last heard."""
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
-        super().__init__(resources, None)
+        tables = SessionTables(resources, self._local_sessions(resources))
+        super().__init__(resources, tables, StoreWatch(resources))
         self._link = link = CurrentLink()
-        tables = self.tables
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
-        self.streams = self._make_streams(SharedLeases(tables.shown, resources.store, link), None, self._proxied, None)
-
-    def _make_writes(self, source: mirror.Mirror | None) -> Writes:
-        return self._local_writes("this mount was started while the cluster had no leader, and can only read its snapshot")
-
-    def owns_data(self) -> bool:
-        return False
+        role = self._forwarder(self._proxied, SharedLeases(tables.shown, resources.store, link), None, _READ_ONLY)
+        self.streams = SessionStreams(resources, tables, self.supervision, role, None)
 
     @property
     def observers(self) -> tuple[Observer, ...]:
-        return self.tables.permits, self.streams, self.tables.interest, self
+        return self.tables.permits, self.supervision, self.tables.streams, self.tables.interest, self
 
     @property
     def handlers(self) -> Handlers:

@@ -32,7 +32,6 @@ from keelfs.core.model import Ino, Session
 from keelfs.core.snapshots import namespace
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
 from keelfs.metaserver.proxy.link import Link
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
@@ -44,6 +43,7 @@ from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
+from keelfs.metaserver.session.local_sessions import FIRST_SESSION
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
 from keelfs.protos import link_pb2, meta_pb2

@@ -21,8 +21,8 @@ from keelfs.core.model import Inode
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import INO_BITS
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.mirror.local_writes import FIRST_SESSION
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
+from keelfs.metaserver.session.local_sessions import FIRST_SESSION
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import link_pb2, meta_pb2

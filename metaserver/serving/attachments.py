@@ -1,4 +1,4 @@
-"""Handles the first frame of a stream: finds the client's grant, and opens or resumes its session.
+"""Handles the first frame of a stream: finds the client's grant, opens or resumes its session, and makes the stream.
 
 The grant is checked before the volume or a path is looked up, so a client without one learns nothing about them.
 """
@@ -6,35 +6,36 @@ The grant is checked before the volume or a path is looked up, so a client witho
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import hmac
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from keelfs.core import footprint, reads
-from keelfs.core.access.grant import Grant, Role, components
+from keelfs.core.access import grant as grants
+from keelfs.core.access.grant import Grant, components
 from keelfs.core.cluster import mirror, moves
 from keelfs.core.errors import FsError
 from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
-from keelfs.core.snapshots.namespace import WithSnapshots, root_of, spelled_out
+from keelfs.core.snapshots.namespace import root_of, spelled_out
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
-from keelfs.metaserver.lease.admission import Admission
-from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims, recorded_paths
+from keelfs.metaserver.serving.role import Role
+from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session import session_limits
-from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.endings import FROZEN, Ending
-from keelfs.metaserver.session.forwarding import Forwarded, Forwarding
-from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.permits import CHANGED, Permits, denied
-from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
-from keelfs.metaserver.session.stalls import Stalls
+from keelfs.metaserver.session.forwarding import Forwarded
+from keelfs.metaserver.session.permits import CHANGED, denied
+from keelfs.metaserver.session.sessions import AttachRefused, LiveSession
+from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 from keelfs.protos.meta_pb2 import End
@@ -61,21 +62,18 @@ class Attachment(NamedTuple):
     forwarded: Forwarded | None
 
 
-@dataclass(frozen=True, slots=True)
 class Attachments:
-    """For one leadership. `barrier`: None on a single node. `forwarded_sessions`: at a mirror or a proxy."""
+    """For one leadership or proxy."""
 
-    txn: WithSnapshots
-    permits: Permits
-    sessions: Sessions
-    budgets: Budgets
-    stalls: Stalls
-    open_files: OpenFiles
-    admission: Admission
-    barrier: Barrier | None
-    forwarded_sessions: Forwarding | None
-    cluster_id: Callable[[], str]
-    _resuming: set[int] = field(default_factory=set)  # sessions with an attach that ATTACHING_MAX does not limit
+    def __init__(self, resources: ServerResources, tables: SessionTables, role: Role) -> None:
+        self._resources = resources
+        self._tables = tables
+        self._role = role
+        self._txn = tables.shown
+        self._permits = tables.permits
+        self._sessions = tables.sessions
+        self._budgets = tables.budgets
+        self._resuming: set[int] = set()  # sessions with an attach that ATTACHING_MAX does not limit
 
     async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
         """`raw_bytes`: the frame's size on the wire. `caller`: of the connection. Raises FrameError, AttachRefused,
@@ -88,30 +86,99 @@ class Attachments:
             raise AttachRefused(Ending(End.INVALID_ARGUMENT, "protocol", detail))
         if len(attach.subdir) > wire.PATH_BYTES_MAX:
             raise wire.FrameError(f"a subdir of {len(attach.subdir)} bytes; the limit is {wire.PATH_BYTES_MAX}")
-        if self.barrier is not None:
-            if self.sessions.is_crowd:
+        if self._role.barrier is not None:
+            if self._sessions.is_crowd:
                 await asyncio.sleep(-asyncio.get_running_loop().time() % _GATHER_S)
-            await self.barrier.reached()
+            await self._role.barrier.reached()
         if attach.cluster:
             self._require_cluster(attach)
         connected = caller
         try:
-            caller = self.permits.authenticate(attach, connected)
+            caller = self._permits.authenticate(attach, connected)
             return await self._admit(attach, caller, connected, is_small=raw_bytes <= _RESUME_BYTES_MAX)
         except Denied as refusal:
-            self.permits.policy.note_refusal(
+            self._permits.policy.note_refusal(
                 refusal.bearer if isinstance(refusal, DeniedToken) else caller, "attach", str(refusal)
             )
             raise AttachRefused(denied(refusal)) from refusal
         except AttachRefused as refused:
             if refused.ending.code == End.RESOURCE_EXHAUSTED:
-                self.permits.policy.note_refusal(caller, "attach", str(refused))
+                self._permits.policy.note_refusal(caller, "attach", str(refused))
             raise
+
+    def new_stream(
+        self, attach: meta_pb2.Attach, accepted: Attachment, on_error: Callable[[Stream, Exception], None]
+    ) -> Stream:
+        """Make the stream, decide what its client may cache, and put `attached` into its frame."""
+        resources, txn, (session, _, permit, forwarded) = self._resources, self._txn, accepted
+        barrier = None if self._role.barrier is None else self._role.barrier.wait
+        throttle = self._budgets.throttle_of(permit.caller, session.id)
+        stream = Stream(
+            session.volume,
+            session.id,
+            self._budgets.of(permit.caller),
+            throttle,
+            in_flight_max=resources.config.in_flight_max,
+            on_error=on_error,
+            guard=self._permits.guard(permit, session.id),
+            barrier=barrier if forwarded is None else forwarded.barrier or barrier,
+            wall_ns=resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
+            position=resources.position if attach.relayed else None,
+        )
+        stream.process = attach.process
+        wants_cache = attach.acknowledges and not attach.relayed
+        stream.is_uncached = wants_cache and throttle.uncached_until_s > resources.clock()
+        stream.acknowledges = wants_cache and not stream.is_uncached
+        if not txn.may_be_live(session.root) and (view := txn.view_of(session.root)) is not None:
+            stream.snapshot = view.snapshot.number
+        # A mirror's changes wait for no mount. With a list of users, only the server can check an open.
+        stream.cached_opens = stream.acknowledges and not permit.grant.users and mirror.find(resources.store) is None
+        session.permit = permit
+        self._describe(accepted, stream, resumed=bool(attach.session))
+        self._role.prepare(stream, attach, forwarded)
+        return stream
+
+    def _describe(self, accepted: Attachment, stream: Stream, *, resumed: bool) -> None:
+        """Fill in `attached`."""
+        resources, store, attached = self._resources, self._resources.store, stream.frame.attached
+        session, volume, permit, _ = accepted
+        in_snapshot = not self._txn.may_be_live(session.root)
+        attached.grant_json = grants.encode(replace(permit.grant, mode=grants.Mode.READ_ONLY) if in_snapshot else permit.grant)
+        attached.certificate_expires_s = session.certificate.expires_s if session.certificate is not None else 0
+        attached.session, attached.secret = session.id, session.secret
+        attached.root, attached.snapshot = session.root, stream.snapshot
+        with contextlib.suppress(FsError):  # destroyed meanwhile
+            volume = reads.volume(store, volume.id)  # its settings may have changed while the attach waited
+        attached.settings_json = mirror.settings_for_mount(store, volume)
+        attached.ttl_ms = int(self._sessions.ttl_s * 1000)
+        attached.resumed, attached.leased_until = resumed, reads.leased_until(store, session.id) if resumed else 0
+        attached.renews, attached.uncached = stream.acknowledges, stream.is_uncached
+        attached.cached_opens = stream.cached_opens
+        attached.protocol = wire.PROTOCOL
+        attached.volume_id = volume.id
+        attached.cluster = mirror.owner_of(store, volume.id, resources.cluster_id())
+        attached.addresses.extend(resources.addresses())
+        attached.sessions = len(self._sessions)
+        attached.leader = resources.proxied_leader()
+
+    def connect(self, attach: meta_pb2.Attach, accepted: Attachment, stream: Stream) -> None:
+        """Queue `attached` in a frame of its own, and make the new stream its session's current one."""
+        session = accepted.session
+        session.is_transient = attach.transient
+        session.reports.is_new |= not attach.session
+        stream.cut()
+        self._budgets.join(stream.budget, stream)
+        self._tables.streams.add(stream)
+        self._tables.interest.join(stream)
+        self._sessions.connect(session, stream)
+        self._role.join(stream, accepted.forwarded)
 
     def _require_cluster(self, attach: meta_pb2.Attach) -> None:
         """Before anything else: another cluster's verdict on the session or the grant would end the client's session."""
         try:
-            is_meant = mirror.owner_of(self.txn, self._volume(attach.volume).id, self.cluster_id()) == attach.cluster
+            is_meant = (
+                mirror.owner_of(self._txn, self._volume(attach.volume).id, self._resources.cluster_id()) == attach.cluster
+            )
         except AttachRefused as refused:
             if refused.ending.reason != "no-volume":
                 raise
@@ -122,15 +189,15 @@ class Attachments:
 
     async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, *, is_small: bool) -> Attachment:
         """Attach within the limits of the caller's identity, and in its turn."""
-        policy = self.permits.policy
+        policy = self._permits.policy
         if b"@" in attach.subdir:
             attach.subdir = await self._path_meant(attach, caller)
         grant = policy.mount_grant(caller, attach.volume, attach.subdir)
-        if refusal := self.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
+        if refusal := self._resources.stalls.refusal(caller, attach.session, is_open=bool(attach.session) and not attach.wakes):
             raise AttachRefused(refusal)
-        self.budgets.set_admin(caller, any(one.role is Role.ADMIN for one in policy.grants(caller)))
-        budget = self.budgets.of(caller)
-        most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self.sessions.sessions_max)
+        self._budgets.set_admin(caller, any(one.role is grants.Role.ADMIN for one in policy.grants(caller)))
+        budget = self._budgets.of(caller)
+        most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self._sessions.sessions_max)
         is_exempt = is_small and attach.session not in self._resuming and self._knows_secret(attach)
         if most and not (
             (is_exempt or budget.has_room(lambda one: one.attaching, ATTACHING_MAX))
@@ -152,7 +219,7 @@ class Attachments:
                 self._resuming.remove(attach.session)
 
     def _knows_secret(self, attach: meta_pb2.Attach) -> bool:
-        record = reads.session(self.txn, attach.session) if attach.session else None
+        record = reads.session(self._txn, attach.session) if attach.session else None
         return record is not None and hmac.compare_digest(record.secret, attach.secret)
 
     async def _path_meant(self, attach: meta_pb2.Attach, caller: Caller) -> bytes:
@@ -168,12 +235,12 @@ class Attachments:
         """Whether something is at this path, inside the caller's grants."""
         path = b"/".join(names)
         try:
-            grant = self.permits.policy.mount_grant(caller, attach.volume, path)
-            budget, volume = self.budgets.of(caller), self._volume(attach.volume)
+            grant = self._permits.policy.mount_grant(caller, attach.volume, path)
+            budget, volume = self._budgets.of(caller), self._volume(attach.volume)
             await budget.share.turn(budget.owner)
             budget.share.charge(ATTACH_S)
             if not attach.session and not attach.diagnostic:
-                await self.admission.reach(volume, path)
+                await self._role.reach(volume, path)
             await self._root(volume, path, await self._subtree(volume, grant, caller), caller)
         except Denied:
             return False
@@ -186,26 +253,25 @@ class Attachments:
     ) -> Attachment:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session and not attach.diagnostic:
-            await self.admission.reach(volume, attach.subdir)
-        outer = self.permits.outer_grant(caller, attach.volume, attach.subdir)
+            await self._role.reach(volume, attach.subdir)
+        outer = self._permits.outer_grant(caller, attach.volume, attach.subdir)
         way = await self._subtree(volume, outer, caller) if outer is not None else None
         subtree = await self._subtree(volume, grant, caller, way)
         permit = Permit(caller, volume.name, attach.subdir, grant, subtree)
-        at_source = self.forwarded_sessions
-        forwarded = await at_source.open(attach, permit, connected) if at_source is not None else None
+        forwarded = await self._role.open(attach, permit, connected)
         if forwarded is not None:
             session = forwarded.session
         elif attach.session:
-            if attach.wakes and at_source is None:
-                limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
-                await self.sessions.wake(attach.session, attach.secret, permit, limits)
+            if attach.wakes:
+                limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
+                await self._sessions.wake(attach.session, attach.secret, permit, limits)
             session = await self._resume(attach, permit)
         else:
             root = await self._root(volume, attach.subdir, subtree, caller)
-            limits = session_limits.of_permit(self.permits.policy, permit, sessions_max)
-            if (earlier := self.sessions.with_secret(attach.new_secret)) is not None:
+            limits = session_limits.of_permit(self._permits.policy, permit, sessions_max)
+            if (earlier := self._sessions.with_secret(attach.new_secret)) is not None:
                 earlier.require_current(attach)  # or it would open a second session
-            session = await self.sessions.open(
+            session = await self._sessions.open(
                 volume.id,
                 root.ino,
                 attach.client,
@@ -215,35 +281,36 @@ class Attachments:
                 replaces=not attach.diagnostic,
             )
             session.accept(attach)
-            if at_source is not None:
-                at_source.stands_in(session, attach)
+            self._role.opened_here(session, attach)
         return Attachment(session, volume, permit, forwarded)
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
-        if (known := self.sessions.with_secret(attach.secret)) is not None:
+        if (known := self._sessions.with_secret(attach.secret)) is not None:
             known.require_current(attach)  # first, because a refused client must not keep the session alive
-        session = self.sessions.resume(*proof)
-        root = footprint.find(self.txn, session.root)
+        session = self._sessions.resume(*proof)
+        root = footprint.find(self._txn, session.root)
         if permit.grant.path and (root is None or not permit.subtree.contains(root)):
             raise Denied("the mounted directory was removed, or is no longer inside the grant; put it back, or mount again")
-        share, before = self.budgets.of(permit.caller).share, session.permit
+        share, before = self._budgets.of(permit.caller).share, session.permit
         if before is not None and before.subtree.top != permit.subtree.top:
             session.changed_subtree = True
-        held = await open_claims.accepted(self.txn, session, self.permits.guard(permit, session.id), attach.open_inodes, share)
-        self.sessions.resume(*proof)  # the session may have ended meanwhile
+        held = await open_claims.accepted(
+            self._txn, session, self._permits.guard(permit, session.id), attach.open_inodes, share
+        )
+        self._sessions.resume(*proof)  # the session may have ended meanwhile
         if session.permit is not before and session.permit is not None and session.permit.subtree.top != permit.subtree.top:
             raise AttachRefused(CHANGED)  # another stream has resumed it meanwhile
         session.accept(attach)
-        self.open_files.attach(session.id, held)
+        self._tables.open_files.attach(session.id, held)
         return session
 
     def _volume(self, name: str) -> Volume:
         detail = f"there is no volume {name[:80]!r} here"
-        if moves.by_name(self.txn, name).is_frozen:
+        if moves.by_name(self._txn, name).is_frozen:
             raise AttachRefused(FROZEN)
         try:
-            volume = reads.volume_by_name(self.txn, name)
+            volume = reads.volume_by_name(self._txn, name)
         except FsError as error:
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT)) from error
         if not volume.is_live:
@@ -255,23 +322,23 @@ class Attachments:
         """`way`: of the grant that a token narrows."""
 
         def is_meant(one: Snapshot) -> bool:
-            return is_left_at(self.txn, one, grant.path) and (way is None or way.shows(one))
+            return is_left_at(self._txn, one, grant.path) and (way is None or way.shows(one))
 
         try:
             top = self._directory(volume, grant.path, way)
         except AttachRefused:
-            found = await recorded_paths.find(self.txn, volume.id, grant.path, is_meant, self.budgets.of(caller).share)
+            found = await recorded_paths.find(self._txn, volume.id, grant.path, is_meant, self._budgets.of(caller).share)
             if found is None:
                 raise
             top = self._directory(volume, grant.path, way, root_of(found[0]), found[1])
-        return self.permits.subtree(grant, top)
+        return self._permits.subtree(grant, top)
 
     async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: Caller) -> Inode:
         """The directory that a session mounts."""
         try:
             return self._directory(volume, path, subtree)
         except AttachRefused:
-            found = await recorded_paths.find(self.txn, volume.id, path, subtree.shows, self.budgets.of(caller).share)
+            found = await recorded_paths.find(self._txn, volume.id, path, subtree.shows, self._budgets.of(caller).share)
             if found is None:
                 raise
         return self._directory(volume, path, subtree, root_of(found[0]), found[1])
@@ -281,12 +348,12 @@ class Attachments:
         first `skip` names lead."""
         shown = path.decode("utf-8", "backslashreplace")
         try:
-            inode = reads.getattr(self.txn, start or volume.root)
+            inode = reads.getattr(self._txn, start or volume.root)
             names = components(path)
             for depth, name in enumerate(names[skip:], skip + 1):
                 if subtree is not None and inode.is_dir and subtree.contains(inode) and not subtree.may_enter(inode.ino):
                     raise Denied(f"the grant's users may not search a directory above {shown!r}; check its mode and owner")
-                inode = reads.require_same_volume(self.txn, reads.lookup(self.txn, inode.ino, name), names, depth)
+                inode = reads.require_same_volume(self._txn, reads.lookup(self._txn, inode.ino, name), names, depth)
         except AtJunction as at:
             raise AttachRefused(Ending(End.NOT_FOUND, "junction", at.detail, at.errno, junction=at.told)) from at
         except FsError as error:

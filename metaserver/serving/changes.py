@@ -71,12 +71,41 @@ def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError)
         wire.encode_result(stream.frame, request.id, answer)
 
 
+def _accept(request: meta_pb2.Request, kind: str) -> Op:
+    """The operation of a change. Raises FsError if it must not enter the log."""
+    if not request.seq:
+        raise FsError(errno.EINVAL, f"{kind} without seq")
+    if request.seq >= 1 << 63:  # a link to a proxy carries it with a sign
+        raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
+    return wire.accept(request, kind)
+
+
 def _answer_in_snapshot(queries: Queries, session: LiveSession, op: Op) -> Result | None:
     """The result of a change that concerns a snapshot; None if the core decides it. Raises FsError."""
     try:
         return read_only.answer(queries.txn, session.volume, op)
     except CorruptState as damage:
         raise queries.damaged(session, type(op).__name__, damage) from damage
+
+
+@dataclass(frozen=True, slots=True)
+class RefusedChanges:
+    """Replaces Changes at a proxy or a mirror, for the sessions that only this node has. `why`: for the client."""
+
+    queries: Queries
+    why: str
+
+    def execute(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, raw: bytes) -> None:
+        try:
+            op = _accept(request, kind)
+            result = _answer_in_snapshot(self.queries, session, op) if read_only.may_concern(op) else None
+            _encode(stream, request, result or Result(errno.EROFS, self.why))
+        except FsError as error:
+            _encode(stream, request, error)
+
+    def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, answer: FsError) -> bool:
+        _encode(stream, request, answer)
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +135,7 @@ class Changes:
             request.late = True
             raw = request.SerializeToString()
         try:
-            if not seq:
-                raise FsError(errno.EINVAL, f"{kind} without seq")
-            if seq >= 1 << 63:  # a link to a proxy carries it with a sign
-                raise FsError(errno.EINVAL, f"{kind} with a seq of more than 63 bits")
-            op = wire.accept(request, kind)
+            op = _accept(request, kind)
         except FsError as error:
             self.refuse(session, stream, request, error)
             return

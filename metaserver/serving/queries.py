@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.core import machine, name_order, reads
+from keelfs.core import name_order, reads
 from keelfs.core.codec import KeptAccount
 from keelfs.core.context import gone
 from keelfs.core.data import digests
@@ -25,25 +25,16 @@ from keelfs.core.model import Inode
 from keelfs.core.ops.lock import requested
 from keelfs.core.snapshots.namespace import WithSnapshots, is_live
 from keelfs.core.space import quotas
-from keelfs.metaserver.access.caller import name_of
 from keelfs.metaserver.access.own_trash import OwnTrash
-from keelfs.metaserver.background.clones import Clones
-from keelfs.metaserver.background.orphans import Orphans
-from keelfs.metaserver.background.sweeper import Sweeper
 from keelfs.metaserver.data import object_requests
 from keelfs.metaserver.data.cache_groups import CacheGroups
 from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.lease.lessor import Lessor
-from keelfs.metaserver.lease.table import EVERYTHING
 from keelfs.metaserver.serving import read_only, snapshot_changes, snapshot_list
 from keelfs.metaserver.serving.listing_pages import ListingPages, PageKey, add_page
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.delete_leases import Deletes
 from keelfs.metaserver.session.open_files import OpenFiles, too_many_open
-from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
-from keelfs.metaserver.settings import is_presigned
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
@@ -72,6 +63,49 @@ class Obstacles(Protocol):
         """Those entries of a listing whose attributes it must omit."""
 
 
+class NoLeases:
+    """The obstacles at a mirror: there are none, because its mounts hold no leases."""
+
+    def concerns(self, stream: Stream) -> bool:
+        return False
+
+    def defers(
+        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
+    ) -> bool:
+        return False
+
+    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
+        return frozenset()
+
+
+class Authority:
+    """The part of the queries that takes a node which logs changes (leader/leader_role.py). These are the answers of any
+    other node: it removes nothing, and grants nothing."""
+
+    def require_openable(self, inode: Inode) -> None:
+        """Raise FsError if the inode is being removed."""
+
+    def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.Doomed]:
+        return []
+
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+        """See Reservations.reserve."""
+        return 0, 0
+
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+        """See Reservations.give_back."""
+
+    def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        """See Lessor.acquire."""
+        raise FsError(errno.EAGAIN, "the directory cannot be leased now")
+
+    def recall_leases(self, session: LiveSession) -> None:
+        """Have the session return all its leases."""
+
+    def clone_progress(self, session: LiveSession, seq: int) -> tuple[int, int]:
+        return 0, 0
+
+
 @dataclass(frozen=True, slots=True)
 class Queries:
     """Answers reads for all sessions."""
@@ -79,12 +113,7 @@ class Queries:
     txn: WithSnapshots
     interest: CacheInterest
     open_files: OpenFiles
-    orphans: Orphans
-    deletes: Deletes
-    sweeper: Sweeper
-    reservations: Reservations
-    clones: Clones
-    lessor: Lessor
+    authority: Authority
     obstacles: Obstacles
     objects: object_requests.ObjectRequests
     groups: CacheGroups
@@ -232,10 +261,7 @@ def _open(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Requ
     is_read_only = query.txn.is_read_only(inode.ino)
     if is_read_only and m.flags & (os.O_ACCMODE | os.O_TRUNC):
         raise read_only.refusal()
-    if inode.nlink == 0 and query.orphans.is_reaping(inode.ino):
-        raise FsError(errno.ESTALE, f"inode {inode.ino} is being removed")
-    if query.sweeper.forbids(inode):
-        raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
+    query.authority.require_openable(inode)
     slices = reads.read_slices(query.txn, inode.ino, 0, 1) if m.want_slices and inode.is_reg else None
     _hold(query, session, inode.ino)
     query.interest.saw(stream, inode)
@@ -326,10 +352,7 @@ def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_
 
 
 def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    by_service = is_presigned(reads.volume(query.txn, session.volume).settings_json)
-    taken = (
-        [] if by_service else query.deletes.claim(session.id, session.volume, r.claim_deletes.limit, name_of(session.identity))
-    )
+    taken = query.authority.claim_deletes(session, r.claim_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
         response.doomed.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
@@ -376,16 +399,12 @@ def _reserve_room(query: Queries, session: LiveSession, stream: Stream, r: meta_
     m = r.reserve_room
     _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
-    least = m.least
-    if m.commit and (m.commit <= session.acked_seq or machine.find_result(query.txn, session.id, m.commit) is not None):
-        least = 0  # the state has charged that commit
-    pool, granted = query.reservations.reserve(session.id, inode, least, m.wanted, renews=m.renews)
+    pool, granted = query.authority.reserve(session, inode, m)
     stream.frame.responses.add(id=r.id, first=pool, count=granted)
 
 
 def _return_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.return_room
-    query.reservations.give_back(session.id, m.pool, m.bytes, m.grants)
+    query.authority.give_back(session, r.return_room)
     stream.frame.responses.add(id=r.id)
 
 
@@ -396,11 +415,11 @@ def _confirm(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.R
 
 def _acquire_lease(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     _require_writable(query, r.acquire_lease.ino)
-    query.lessor.acquire(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
+    query.authority.acquire_lease(stream, r, _own(session, reads.getattr(query.txn, r.acquire_lease.ino)))
 
 
 def _clone_progress(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    done, total = query.clones.progress(session.id, r.clone_progress.seq)
+    done, total = query.authority.clone_progress(session, r.clone_progress.seq)
     stream.frame.responses.add(id=r.id, count=done, first=total)
 
 
@@ -413,8 +432,8 @@ def _join_group(query: Queries, session: LiveSession, stream: Stream, r: meta_pb
 
 def _report_owner(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
     query.stores.report(session, r.report_owner)
-    if query.stores.why_barred(session.volume, session.id) and query.lessor.table.count(session.id):
-        query.lessor.table.wait([(session.id, EVERYTHING)])
+    if query.stores.why_barred(session.volume, session.id):
+        query.authority.recall_leases(session)
     stream.frame.responses.add(id=r.id)
 
 

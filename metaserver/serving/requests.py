@@ -16,18 +16,18 @@ from __future__ import annotations
 import errno
 from collections.abc import Container
 from functools import partial
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.access.guard import Forbidden
-from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
-from keelfs.metaserver.serving.changes import Changes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.changes import Changes, RefusedChanges
 from keelfs.metaserver.serving.cold_requests import READS, ColdRequests
 from keelfs.metaserver.serving.queries import QUERIES, Queries
-from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.serving.session_tables import SessionTables
+from keelfs.metaserver.serving.supervision import Supervision
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
@@ -63,32 +63,25 @@ def _answer_empty(stream: Stream, request_id: int) -> None:
     stream.wake()
 
 
-class StreamControl(Protocol):
-    """The part of SessionStreams that ends sessions and streams."""
-
-    def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None: ...
-    def ending_of(self, error: ReplicationError) -> Ending: ...
-
-
 class Requests:
     """For one leadership or proxy."""
 
     def __init__(
         self,
+        resources: ServerResources,
+        tables: SessionTables,
+        supervision: Supervision,
         queries: Queries,
-        changes: Changes,
-        cold: ColdRequests,
-        acknowledgements: Acknowledgements,
-        policy: Policy,
-        streams: StreamControl,
+        changes: Changes | RefusedChanges,
     ) -> None:
         self._queries = queries
         self._obstacles = queries.obstacles
         self._changes = changes
-        self._cold = cold
-        self._acknowledgements = acknowledgements
-        self._policy = policy
-        self._streams = streams
+        self._cold = ColdRequests(resources.prefetcher, tables.shown)
+        self._acknowledgements = tables.acknowledgements
+        self._policy = resources.policy
+        self._streams = tables.streams
+        self._supervision = supervision
         self._decoded: dict[bytes, meta_pb2.Request] = {}
 
     def execute(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed = _NOTHING) -> None:
@@ -100,7 +93,7 @@ class Requests:
                 WATCHDOG.request = None
         except Stalled as stall:
             WATCHDOG.request = None  # it may have interrupted the line above
-            self._streams.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
+            self._supervision.stalled(session, stall.request.WhichOneof("op") or "", stall.seconds, stall.request.id)
             return
         if stream.backlog_bytes:  # changes are answered later
             stream.wake()

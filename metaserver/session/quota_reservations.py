@@ -22,7 +22,7 @@ import errno
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.core import entry as ops
 from keelfs.core import keys
@@ -61,24 +61,24 @@ class Pool:
     confirmed_s: float = -math.inf
 
 
+class Mounts(Protocol):
+    """How reservations reach the clients."""
+
+    def ask_to_return(self, session: int, pool: int) -> bool:
+        """Tell a session that others need what it has reserved. False if it cannot be reached."""
+
+    def announce_limits(self, volume: int, limited: bool) -> None:
+        """Tell all clients of a volume whether it has limits."""
+
+
 class Reservations:
     """All quota reservations. One object per leadership (leader/leader_state.py)."""
 
-    def __init__(
-        self,
-        txn: ReadTxn,
-        clock: Callable[[], float],
-        clock_ns: Callable[[], int],
-        ask: Callable[[int, int], bool],
-        announce: Callable[[int, bool], None],
-    ) -> None:
-        """`ask(session, pool)` tells a session that others need room, and returns False if it cannot be reached.
-        `announce(volume, limited)` tells all clients of a volume whether it has limits."""
+    def __init__(self, txn: ReadTxn, clock: Callable[[], float], clock_ns: Callable[[], int], mounts: Mounts) -> None:
         self._txn = txn
         self._clock = clock
         self._clock_ns = clock_ns
-        self._ask = ask
-        self._announce = announce
+        self._mounts = mounts
         self._limited: dict[int, bool] = {}  # volume -> whether it has limits; a volume that is missing here may have some
         self.unlimited: set[int] = set()  # volumes that certainly have no limits, neither on bytes nor on inodes
         self.owners_unlimited: set[int] = set()  # volumes that certainly have no limits for users or groups
@@ -104,7 +104,7 @@ class Reservations:
         meanwhile."""
         if self.limited(volume) and not self._has_capacity(volume):
             self._limited[volume] = False
-            self._announce(volume, False)
+            self._mounts.announce_limits(volume, False)
 
     def no_account_limits(self, volume: int) -> None:
         """The same for limits of any kind."""
@@ -217,7 +217,7 @@ class Reservations:
             limits = "capacity_bytes" in op.settings_json
         self._limited[op.volume] = limits or self.limited(op.volume)
         if self.limited(op.volume):
-            self._announce(op.volume, True)
+            self._mounts.announce_limits(op.volume, True)
 
     # --- internals ---
 
@@ -254,7 +254,7 @@ class Reservations:
         for other in {one for key in accounts for one in self._by_account[key]}:
             if other is pool or not other.held or now - other.confirmed_s <= CONFIRMED_S:
                 continue
-            if other.asked_s is None and self._ask(other.session, other.number):
+            if other.asked_s is None and self._mounts.ask_to_return(other.session, other.number):
                 other.asked_s = now
             waiting = waiting or (other.asked_s is not None and now - other.asked_s < SILENT_S)
         return waiting

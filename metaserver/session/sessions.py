@@ -21,7 +21,7 @@ import hmac
 import math
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.log import get_logger
 from keelfs.base.shares import leaves_reserve
@@ -32,7 +32,6 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.replica.observers import Handlers
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.dormant import DormantSessions
 from keelfs.metaserver.session.endings import DETACHED, EXPIRED, LATE_ATTACH, Ending
 from keelfs.metaserver.session.session_limits import Occupant, SessionLimit
@@ -144,25 +143,43 @@ class LiveSession:
         self.process, self.search, self.is_searching = attach.process, attach.search, True
 
 
+class SessionLog(Protocol):
+    """Where sessions are opened and closed: Writes, or LocalSessions."""
+
+    async def call(self, op: ops.Op) -> Result: ...
+
+
+class SessionOwner:
+    """Has the other tables of the sessions, which must follow this one."""
+
+    def is_needed(self, session: LiveSession) -> bool:
+        """Whether the client would lose anything if the session were closed."""
+        return True
+
+    def on_woken(self, number: int) -> None:
+        """A dormant session is open again."""
+
+    def on_closed(self, session: LiveSession) -> None:
+        """The session has left the table."""
+
+    def on_all_back(self) -> None:
+        """Every loaded session has listed its open files, or has ended."""
+
+
 class Sessions:
     """The table of open sessions. `clock` returns monotonic seconds."""
 
     def __init__(
         self,
-        writes: Writes,
+        writes: SessionLog,
         record_of: Callable[[int], Session | None],
         clock: Callable[[], float],
+        owner: SessionOwner,
         *,
         ttl_s: float,
         sessions_max: int,
         make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(RANDOM_BYTES),
-        is_needed: Callable[[LiveSession], bool] = lambda session: True,
-        on_woken: Callable[[int], None] = lambda number: None,
-        on_closed: Callable[[LiveSession], None] = lambda session: None,
-        on_all_back: Callable[[], None] = lambda: None,
     ) -> None:
-        """`is_needed`: whether the client would lose anything if the session were closed. `on_woken`: a dormant session is
-        open again. `on_all_back` is called when every loaded session has listed its open files, or has ended."""
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
@@ -170,7 +187,6 @@ class Sessions:
         self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
         self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
-        self._is_needed = is_needed
         self._by_secret: dict[bytes, int] = {}  # by its random part
         self._opening: dict[bytes, asyncio.Future[None]] = {}
         self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
@@ -178,9 +194,7 @@ class Sessions:
         self._unlisted: set[LiveSession] = set()
         self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
         self.ttl_s = ttl_s
-        self._on_woken = on_woken
-        self._on_closed = on_closed
-        self._on_all_back = on_all_back
+        self._owner = owner
         self.dormant: Final = DormantSessions(clock)
 
     def load(self, records: Iterable[Session]) -> None:
@@ -195,7 +209,7 @@ class Sessions:
             self._awaited += 1
             self._unlisted.add(self._live[record.session])
         if not self._unlisted:
-            self._on_all_back()
+            self._owner.on_all_back()
 
     def unload(self, numbers: Iterable[int]) -> None:
         """Forget sessions without closing them, because their volume is leaving."""
@@ -332,7 +346,7 @@ class Sessions:
         opened = [one for one in own if one is not None]
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
-            return min(abandoned, key=lambda one: (self._is_needed(one), one.heard_s))
+            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.heard_s))
         detail = (
             f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
             "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
@@ -354,7 +368,7 @@ class Sessions:
         silent = [one for one in self._live.values() if one.stream is None and not one.is_unlisted and not one.closing]
         silent = [one for one in silent if not one.used or self._is_idle(one)]
         silent.sort(key=lambda one: (one.used, one.heard_s))
-        return next((one for one in silent if not self._is_needed(one)), None)
+        return next((one for one in silent if not self._owner.is_needed(one)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
         return self.silent_s(session) > IDLE_S
@@ -387,7 +401,7 @@ class Sessions:
         if item.op.wakes:
             self.dormant.remove(number)
             self._live[number].used = self._live[number].has_leased = True
-            self._on_woken(number)
+            self._owner.on_woken(number)
         _log.info("session opened", session=number, volume=record.volume, identity=record.identity, client=record.client)
 
     def resume(self, number: int, secret: bytes, volume: int, identity: str = "") -> LiveSession:
@@ -421,7 +435,7 @@ class Sessions:
             session.is_unlisted = False
             self._unlisted.discard(session)
             if not self._unlisted:
-                self._on_all_back()
+                self._owner.on_all_back()
 
     def disconnect(self, session: LiveSession, stream: Stream) -> None:
         """Note that `stream` is gone. The session continues until it expires."""
@@ -537,7 +551,7 @@ class Sessions:
         self._unproxied.pop(session.id, None)
         self._by_secret.pop(session.secret, None)
         session.stream = None
-        self._on_closed(session)
+        self._owner.on_closed(session)
         self._is_back(session)
         self.listed(session)
 

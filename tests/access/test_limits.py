@@ -60,7 +60,7 @@ def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -
 
 async def survey(site: Site) -> None:
     state = site.server.leader_state
-    await state.tables.budgets.survey(state.streams.fence, state.sessions)
+    await state.tables.budgets.survey(state.supervision.fence, state.sessions)
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:

@@ -302,7 +302,7 @@ async def test_a_session_outlasts_its_token_by_its_lease(holder: Holder, monkeyp
     await until(lambda: session.stream is None)
     for late_s, is_closed in ((LEASE_S, False), (permits.RENEWAL_S, True)):
         monkeypatch.setattr(server.policy, "clock", lambda late_s=late_s: expires_s + late_s)
-        server.leader_state.streams.review_name("team")
+        server.leader_state.supervision.review_name("team")
         assert session.fenced == is_closed
 
 

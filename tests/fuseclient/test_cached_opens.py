@@ -152,7 +152,7 @@ async def test_a_file_that_is_only_cached_is_kept_no_longer_than_its_removal_tak
 
 async def test_a_new_stream_lists_the_file(both: Scene) -> None:
     ino, fh = await cached_open(both)
-    both.harness.server.leader_state.streams.end_streams(MOVED)
+    both.harness.server.leader_state.tables.streams.end_all(MOVED)
     await until(lambda: both.harness.server.leader_state.tables.open_files.held(ino))
     await both.two.unlink("f")
     await assert_survives(both, ino, fh)

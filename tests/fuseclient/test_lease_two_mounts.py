@@ -193,7 +193,7 @@ async def test_no_directory_moves_below_itself_through_one_that_is_not_held(both
 async def test_the_lease_comes_back_after_a_lost_connection(both: Scene) -> None:
     await both.one.take("d")
     await both.one.write("d/f", bytes(9000))
-    both.harness.server.leader_state.streams.end_streams(MOVED)
+    both.harness.server.leader_state.tables.streams.end_all(MOVED)
     await until(lambda: both.one.meta.connector.reconnects)
     await both.one.take("d")
     assert await both.two.read("d/f") == bytes(9000)

@@ -22,7 +22,7 @@ from keelfs.core import reads
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port import client_port, descriptors, listener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.serving import attachments, listing_pages, session_streams
+from keelfs.metaserver.serving import attachments, listing_pages, supervision
 from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -192,8 +192,8 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
 
 
 async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_streams, "REVIEWS_PER_TURN", 2)
-    monkeypatch.setattr(session_streams, "REVIEW_S", 0.01)
+    monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
+    monkeypatch.setattr(supervision, "REVIEW_S", 0.01)
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         admin = await site.admin.peer()

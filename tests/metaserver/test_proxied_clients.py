@@ -79,8 +79,8 @@ def look(meta: MetaClient) -> asyncio.Future[pb.Response]:
     return meta.read(pb.Request(getattr=pb.GetAttr(ino=meta.root)))
 
 
-def streams_at(proxy: Node) -> Any:
-    return proxy.server._leadership.proxy_state.streams  # noqa: SLF001
+def state_at(proxy: Node) -> Any:
+    return proxy.server._leadership.proxy_state  # noqa: SLF001
 
 
 async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:
@@ -133,7 +133,7 @@ async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site)
     old, new = site.followers
     async with client(site, old, old.listen, review_s=0.02) as meta:
         await look(meta)
-        [session] = streams_at(old).all_sessions()
+        [session] = state_at(old).tables.all_sessions()
         stream = session.stream
         meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
         await until(lambda: str(meta.dialer.current) == new.listen, "the move")
@@ -146,7 +146,7 @@ async def test_the_refusal_of_a_proxy_is_not_final(site: Site, monkeypatch, reas
     """It may not have applied a new volume or grant yet."""
     proxy, attach = site.followers[0], Attachments.attach
     refuse = Mock(side_effect=AttachRefused(Ending(pb.End.NOT_FOUND, reason, "")))
-    monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self.barrier else refuse())
+    monkeypatch.setattr(Attachments, "attach", lambda self, *rest: attach(self, *rest) if self._role.barrier else refuse())
     monkeypatch.setattr(FramedListener, "_redirect", redirect := Mock())
     async with client(site, proxy, proxy.listen) as meta:
         assert (refuse.called, str(meta.dialer.current)) == (True, site.leader.listen)
@@ -307,7 +307,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
     proxy, other = site.followers
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)
-        [proxied] = streams_at(proxy)._forwarded.values()  # noqa: SLF001
+        [proxied] = state_at(proxy).tables.forwarded.values()
         await until(lambda: not proxied.must_attach_at_once, "the first renewal")
         await site.transfer_leadership(other)
         session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)
@@ -387,7 +387,7 @@ async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeyp
     async with client(site, proxy, proxy.listen) as meta:
         await look(meta)
         await until(lambda: meta.receiver.lease.rests and not meta.receiver.lease.is_renewing, "the first renewal")
-        [session] = streams_at(proxy).all_sessions()
+        [session] = state_at(proxy).tables.all_sessions()
         monkeypatch.setattr(ProxiedSession, "hear", lambda self, frame: setattr(self.stream, "lease_ends_s", 0.0))
         monkeypatch.setattr(ClientStream, "connect", None)
         session.stream.lease_ends_s = 0.0
@@ -408,4 +408,4 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # no change waits out the lease of the stream at the proxy
-            assert session not in streams_at(proxy)._former  # noqa: SLF001
+            assert session not in state_at(proxy).streams._former  # noqa: SLF001

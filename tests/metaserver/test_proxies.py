@@ -178,7 +178,7 @@ async def test_a_change_waits_for_a_mount_whose_lease_rests(site: Site) -> None:
     await reader.lookup(b"f")
     await reader.send(pb.ClientFrame(renew=True, rests=True))
     await reader.until(lambda: reader.renewals)
-    sessions = proxy.server._leadership.proxy_state.streams.all_sessions()  # noqa: SLF001
+    sessions = proxy.server._leadership.proxy_state.tables.all_sessions()  # noqa: SLF001
     [stream] = [one.stream for one in sessions if one.id == reader.attached.session]
     stream.lease_ends_s, reader.frozen = 0.0, True
     making = asyncio.create_task(author.create(b"f"))
@@ -304,7 +304,7 @@ async def test_only_a_node_gets_a_link(site: Site) -> None:
 async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cache(site: Site) -> None:
     proxy = site.followers[0]
     mount = await site.mount(proxy)
-    [session] = [one for one in proxy.server._leadership.proxy_state.streams.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
+    [session] = [one for one in proxy.server._leadership.proxy_state.tables.all_sessions() if one.id == mount.attached.session]  # noqa: SLF001
     stream = session.stream
     await mount.send(pb.ClientFrame(leaves=True))
     await mount.ending()

@@ -200,7 +200,7 @@ async def test_reads_that_wait_for_a_link_end_with_their_stream(cluster: Site) -
     [file] = await snapshot(cluster)
     proxy = cluster.followers[0]
     mount = await cluster.mount(proxy, subdir=b"d@s")
-    [lane] = [one.stream.lane for one in state_of(proxy).streams.all_sessions() if one.id == mount.attached.session]
+    [lane] = [one.stream.lane for one in state_of(proxy).tables.all_sessions() if one.id == mount.attached.session]
     async with cut_off(proxy):
         await mount.send_requests(pb.Request(id=1, getattr=pb.GetAttr(ino=file)))
         await until(lambda: lane.stream.in_flight, "the read waits")
@@ -247,7 +247,7 @@ async def test_a_mount_that_floods_a_slow_link_waits_and_loses_nothing(cluster: 
             stream.account(len(value))
 
         monkeypatch.setitem(queries.QUERIES, "statfs", answer)
-    [stream] = [one.stream for one in node.streams.all_sessions() if one.id == mount.attached.session]
+    [stream] = [one.stream for one in node.tables.all_sessions() if one.id == mount.attached.session]
     receiver._transport.pause_reading()
     asking = asyncio.gather(*[mount.ask([pb.Request.FromString(request.SerializeToString())]) for _ in range(count)])
     await until(
@@ -471,7 +471,7 @@ async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypat
 async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:  # noqa: F811
     monkeypatch.setattr("keelfs.metaserver.session.budgets.LEASE_S", 0)
     mount = await site.mount(proxy := site.followers[0])
-    sessions = [*state_of(proxy).streams.all_sessions(), *site.leader.server.leader_state.sessions]
+    sessions = [*state_of(proxy).tables.all_sessions(), *site.leader.server.leader_state.sessions]
     streams = [weakref.ref(one.stream) for one in sessions if one.id == mount.attached.session]
     assert len(streams) == 2
     gc.disable()

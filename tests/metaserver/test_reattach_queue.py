@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from test_proxied_clients import client, look, patient, streams_at  # noqa: F401
+from test_proxied_clients import client, look, patient, state_at  # noqa: F401
 from test_proxies import Raw, Site
 from test_server_real_cluster import grown
 
@@ -44,7 +44,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
         attached = await first.next("attached", greeted=False)
         first.send(renew=True)
         await asyncio.gather(second.renew(), gone.renew())
-        await until(lambda: not any(one.may_lease for one in streams_at(proxy)._forwarded.values()), "the renewals")
+        await until(lambda: not any(one.may_lease for one in state_at(proxy).tables.forwarded.values()), "the renewals")
         await site.transfer_leadership(successor)
         state = await until(lambda: successor.server.leader_state, "a new leader")
         await until(lambda: state.sessions.get(second.attached.session).is_vouched, "the proxy to vouch")
@@ -54,7 +54,7 @@ async def test_a_mount_that_waits_for_a_slot_keeps_its_lease(tmp_path, monkeypat
         await gone.send_requests(statfs)
         await gone.renew()
         await gone.close()
-        queue = streams_at(proxy)._forwarded_sessions._reattaches
+        queue = state_at(proxy)._proxied._reattaches
         await until(lambda: not queue._waiting, "the queue to forget that mount")
         # If the leader could get this, the mount's renewals would have to go there.
         await second.send_requests(pb.Request(id=99, seq=1, mkdir=pb.MkDir(parent=second.root, name=b"d", mode=0o755)))
@@ -80,9 +80,9 @@ async def test_mounts_that_ask_before_the_new_link_exists_are_all_answered(tmp_p
         await (await site.mount(proxy)).close()  # the proxy has the volume and a link now
         async with client(site, proxy, proxy.listen) as first, client(site, proxy, proxy.listen) as second:
             await asyncio.gather(look(first), look(second))
-            streams = streams_at(proxy)
-            await until(lambda: not any(one.must_attach_at_once for one in streams._forwarded.values()), "the renewals")
-            sessions, held = streams._forwarded_sessions, []
+            state = state_at(proxy)
+            await until(lambda: not any(one.must_attach_at_once for one in state.tables.forwarded.values()), "the renewals")
+            sessions, held = state._proxied, []
             on_linked = sessions._on_linked
             monkeypatch.setattr(sessions, "_on_linked", held.append)
             await site.transfer_leadership(proxy if new_leader == "the proxy" else other)

@@ -31,9 +31,7 @@ class Stage:
         self.asked: list[tuple[int, int]] = []
         self.told: list[tuple[int, bool]] = []
         self.deaf: set[int] = set()
-        self.room = Reservations(
-            self.world.txn, lambda: self.now, lambda: int(self.now * 1e9), self.ask, lambda *news: self.told.append(news)
-        )
+        self.room = Reservations(self.world.txn, lambda: self.now, lambda: int(self.now * 1e9), self)
         self.folder = self.world.do(ops.MkDir(self.world.root, b"d", 0o755, 0, ROOT)).inode.ino
         self.files = [self.world.do(ops.Create(self.folder, name, 0o644, 0, True, ROOT)).inode.ino for name in (b"a", b"b")]
         self.sizes = [0, 0]
@@ -43,7 +41,10 @@ class Stage:
         self.set_limit(limit)
         self.held: list[dict[int, int]] = [{}, {}]
 
-    def ask(self, session: int, pool: int) -> bool:
+    def announce_limits(self, volume: int, limited: bool) -> None:
+        self.told.append((volume, limited))
+
+    def ask_to_return(self, session: int, pool: int) -> bool:
         self.asked.append((session, pool))
         return session not in self.deaf
 

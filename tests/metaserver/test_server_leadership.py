@@ -61,8 +61,8 @@ async def test_attached_and_notifications_tell_where_the_nodes_are(tmp_path):
         assert list(peer.attached.addresses) == [nodes["n1"].listen, nodes["n2"].listen]
         async with nodes["n1"].admin_stub() as stub:
             await stub.RemoveMember(admin_pb2.MemberRequest(name="n2", force=True))
-        nodes.leader_state("n1").streams.announce_members()
-        nodes.leader_state("n1").streams.announce_members()  # nothing new
+        nodes.leader_state("n1").announce_members()
+        nodes.leader_state("n1").announce_members()  # nothing new
         await peer.until(lambda: any(note.HasField("members") for note in peer.notes))
         assert [list(note.members.addresses) for note in peer.notes] == [[nodes["n1"].listen]]
 
@@ -249,9 +249,9 @@ async def test_late_callbacks_of_an_old_leadership_do_not_touch_the_new_one(tmp_
         request = meta_pb2.Request(id=1, getattr=meta_pb2.GetAttr(ino=back.root)).SerializeToString()
         old.streams.take(session, stream, meta_pb2.ClientFrame(requests=[request]).SerializeToString())
         old.streams.leave(session, stream)
-        old.streams.close(stream.ending)
+        old.tables.streams.close(stream.ending)
         assert new.sessions.get(session.id).stream is not None
-        assert len(new.streams) == 1
+        assert len(new.tables.streams) == 1
         assert not (await back.create(b"f")).errno
 
 
@@ -286,7 +286,7 @@ async def test_an_open_that_waits_when_its_stream_goes_holds_nothing(tmp_path):
         await until(lambda: nodes.log.waiting)
         leader_state = nodes.leader_state("n1")
         await peer.close()
-        await until(lambda: not len(leader_state.streams))
+        await until(lambda: not len(leader_state.tables.streams))
         nodes.log.heal()
         await settle(lambda: not leader_state.barrier.rounds)
         assert not leader_state.tables.open_files.held(ino)

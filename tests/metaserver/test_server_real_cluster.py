@@ -193,7 +193,7 @@ async def test_a_request_that_has_stalled_a_leader_is_not_carried_to_the_next_on
     tried = make_endless(monkeypatch)
     async with grown(tmp_path) as nodes:
         peer = await nodes[0].harness.peer()
-        monkeypatch.setattr(nodes[0].server.leader_state.streams, "_expire", lambda _: asyncio.sleep(0))  # as if deposed
+        monkeypatch.setattr(nodes[0].server.leader_state.supervision, "_expire", lambda _: asyncio.sleep(0))  # as if deposed
         with WATCHDOG.watching():
             await peer.send_requests(meta_pb2.Request(id=7, readlink=meta_pb2.ReadLink(ino=peer.root)))
             await peer.ending()

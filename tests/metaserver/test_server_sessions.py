@@ -10,7 +10,7 @@ from instant_log import Bench
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.sessions import EXTENSION_MAX_S, IDLE_S, RETURNING_S, AttachRefused, Sessions
+from keelfs.metaserver.session.sessions import EXTENSION_MAX_S, IDLE_S, RETURNING_S, AttachRefused, SessionOwner, Sessions
 from keelfs.protos.meta_pb2 import Attach, End
 from keelfs.raft.errors import OutcomeUnknown
 from tests.metaserver.bare_stream import bare_stream
@@ -22,10 +22,13 @@ async def table(bench, **config):
 
 
 def make(bench, **config):
+    owner = SessionOwner()
+    vars(owner).update({name: config.pop(name) for name in list(config) if hasattr(owner, name)})
     sessions = Sessions(
         bench.writes,
         lambda number: reads.session(bench.store, number),
         bench.clock,
+        owner,
         **({"ttl_s": 60.0, "sessions_max": 3, "make_secret": lambda: b"s" * 32} | config),
     )
     bench.state.observers = Observers(sessions)

@@ -142,7 +142,7 @@ async def test_another_volume_is_out_of_reach(tmp_path: Path, kind: str) -> None
         leader_state = harness.server.leader_state
         assert leader_state is not None
         await other.close()
-        await until(lambda: len(leader_state.streams) == 1)  # only `peer` can add watches from now on
+        await until(lambda: len(leader_state.tables.streams) == 1)  # only `peer` can add watches from now on
         before, watches = state_of(harness, number), leader_state.tables.interest.watches
         assert before
         for message in (FOREIGN | HARMLESS)[kind](there):

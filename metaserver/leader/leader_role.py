@@ -1,0 +1,137 @@
+"""The role of a node that logs the changes of its mounts, and grants their leases (serving/role.py)."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import MutableSequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from keelfs.core import machine, reads
+from keelfs.core.errors import FsError
+from keelfs.core.model import Inode, Volume
+from keelfs.core.reads import Doomed
+from keelfs.metaserver.access.caller import Caller, name_of
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.leader.background_work import BackgroundWork
+from keelfs.metaserver.leader.leader_tables import LeaderTables
+from keelfs.metaserver.lease.admission import Admission
+from keelfs.metaserver.lease.lessor import Lessor
+from keelfs.metaserver.lease.table import EVERYTHING
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.serving.queries import Authority
+from keelfs.metaserver.serving.renewals import Renewals
+from keelfs.metaserver.serving.requests import Requests
+from keelfs.metaserver.session.forwarding import Forwarded
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.metaserver.settings import is_presigned
+from keelfs.protocol import wire
+from keelfs.protos import meta_pb2
+
+
+class LeaderRole:
+    """Implements Role."""
+
+    def __init__(
+        self, tables: LeaderTables, writes: Writes, admission: Admission, barrier: Barrier | None, requests: Requests
+    ) -> None:
+        self.barrier: Final = barrier
+        self._tables = tables
+        self._writes = writes
+        self._admission = admission
+        self._requests = requests
+        self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases.may_hold)
+
+    @property
+    def is_full(self) -> bool:
+        return self._writes.full
+
+    async def wait_for_capacity(self) -> None:
+        await self._writes.wait_for_capacity()
+
+    async def reach(self, volume: Volume, path: bytes) -> None:
+        await self._admission.reach(volume, path)
+
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> None: ...
+    def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
+    def abandon(self, forwarded: Forwarded | None) -> None: ...
+    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None: ...
+    def left(self, stream: Stream) -> None: ...
+    def reattached(self, session: int) -> None: ...
+
+    def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
+        stream.leases = attach.leases and attach.acknowledges and not attach.relayed and not stream.snapshot
+        stream.frame.attached.limited = self._tables.reservations.limited(stream.volume)
+        self._tables.reservations.drop_session(stream.session)
+
+    def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
+        self._tables.leases.connected(stream.session, leases=stream.leases)
+
+    def forwards(self, stream: Stream) -> bool:
+        return False
+
+    def renew(self, stream: Stream) -> None:
+        self._renewals.ask(stream)
+
+    def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
+        if stream.leases and frame.opened and not self._note_open(stream, frame.opened):
+            stream.lane.interrupt(partial(self._route_later, session, stream, frame.SerializeToString()))
+            return
+        if frame.returned:
+            stream.recalls = max(stream.recalls - len(frame.returned), 0)
+            self._tables.leases.returned(session.id, frame.returned)
+        if requests:
+            self._requests.execute(session, stream, requests)
+
+    def _route_later(self, session: LiveSession, stream: Stream, raw: bytes) -> None:
+        frame = wire.decode_frame(raw)
+        self.route(session, stream, frame, frame.requests[:])
+
+    def _note_open(self, stream: Stream, inodes: MutableSequence[int]) -> bool:
+        """Record files that a mount has opened under a lease, and take them off the list. False if the turn ends first."""
+        lane, open_files = stream.lane, self._tables.open_files
+        while inodes and lane.share.clock() <= lane.ends_s:
+            ino = inodes.pop()
+            if not open_files.is_full(stream.session, leased=True) and self._admission.may_be_open(stream, ino):
+                open_files.add(stream.session, ino)
+        return not inodes
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderAuthority(Authority):
+    tables: LeaderTables
+    background: BackgroundWork
+    lessor: Lessor
+
+    def require_openable(self, inode: Inode) -> None:
+        if inode.nlink == 0 and self.background.orphans.is_reaping(inode.ino):
+            raise FsError(errno.ESTALE, f"inode {inode.ino} is being removed")
+        if self.background.sweeper.forbids(inode):
+            raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
+
+    def claim_deletes(self, session: LiveSession, limit: int) -> list[Doomed]:
+        if is_presigned(reads.volume(self.tables.shown, session.volume).settings_json):
+            return []  # the service deletes them
+        return self.background.deletes.claim(session.id, session.volume, limit, name_of(session.identity))
+
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+        least, seq = asked.least, asked.commit
+        if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
+            least = 0  # the state has charged that commit
+        return self.tables.reservations.reserve(session.id, inode, least, asked.wanted, renews=asked.renews)
+
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+        self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)
+
+    def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
+        self.lessor.acquire(stream, request, directory)
+
+    def recall_leases(self, session: LiveSession) -> None:
+        if self.tables.leases.count(session.id):
+            self.tables.leases.wait([(session.id, EVERYTHING)])
+
+    def clone_progress(self, session: LiveSession, seq: int) -> tuple[int, int]:
+        return self.background.clones.progress(session.id, seq)

@@ -1,0 +1,63 @@
+"""What the sessions have only at the leader, besides serving/session_tables.py: quota reservations, leases, and orphans."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.core import machine
+from keelfs.core.entry import CloseSession, Item, Result, SetLock
+from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving.session_tables import SessionTables
+from keelfs.metaserver.session.quota_reservations import Reservations
+from keelfs.metaserver.session.sessions import Sessions
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import Notification
+
+
+class LeaderTables(SessionTables):
+    """`on_free(ino)` is called when no session has the inode open any more."""
+
+    def __init__(self, resources: ServerResources, sessions: Sessions, on_free: Callable[[int], None]) -> None:
+        self.leases: Final = LeaseTable(resources.store, sessions, resources.clock)
+        super().__init__(resources, sessions, on_free, self.leases.covers)
+        self._txn = resources.store
+        self.reservations: Final = Reservations(resources.store, resources.clock, resources.time.steady_ns, self)
+
+    def drop_session(self, session: int) -> None:
+        super().drop_session(session)
+        self.reservations.drop_session(session)
+
+    def ask_to_return(self, session: int, pool: int) -> bool:
+        """Ask a session to return unused quota reservations. Returns False if it has no stream now."""
+        live = self.sessions.get(session)
+        if live is None or live.stream is None:
+            return False
+        live.stream.notify(meta_pb2.Notification(room_wanted=meta_pb2.RoomWanted(pool=pool)))
+        return True
+
+    def announce_limits(self, volume: int, limited: bool) -> None:
+        self.streams.announce_limits(volume, limited)
+
+    @property
+    def handlers(self) -> Handlers:
+        opening = {kind: self._on_opened for kind, operation in machine.OPS.items() if operation.opens}
+        return {**opening, **dict.fromkeys((SetLock, CloseSession), self._on_unlocked)}
+
+    def _on_opened(self, item: Item, result: Result) -> None:
+        """Record a created file as open in its session."""
+        session, inode = self.sessions.get(item.session), result.inode
+        if inode is None or session is None:
+            return
+        if not (result.again or session.changed_subtree) or open_claims.may_reopen(self._txn, session, item.op, inode.ino):
+            self.open_files.add(item.session, inode.ino)
+
+    def _on_unlocked(self, _: Item, result: Result) -> None:
+        """Notify sessions of granted locks. A session without a stream asks for its locks when it reconnects."""
+        for number, seq in result.granted:
+            waiting = self.sessions.get(number)
+            if waiting is not None and waiting.stream is not None:
+                waiting.stream.notify(Notification(lock_granted=meta_pb2.LockGranted(seq=seq)))

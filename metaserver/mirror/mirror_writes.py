@@ -1,0 +1,29 @@
+"""The write queue of a mirror. It logs only the end of the mirroring, and refuses the rest with EROFS."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+
+from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.volumes import CLUSTER
+from keelfs.metaserver.replica.writes import Done, Writes
+from keelfs.raft.api import Replicator
+
+
+class MirrorWrites(Writes):
+    """`why_not`: for a refused operation. The changes of mounts go to the source (forwarded_session.py)."""
+
+    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], why_not: str) -> None:
+        super().__init__(replicator, clock_ns)
+        self._refusal = Result(errno.EROFS, why_not)
+
+    def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER) -> None:
+        if type(item.op) is ops.EndMirror:
+            super().submit(item, request, done, volume)
+        else:
+            done(self._refusal)
+
+    async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
+        return await super().call(op, by=by) if type(op) is ops.EndMirror else self._refusal

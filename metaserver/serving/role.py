@@ -1,0 +1,69 @@
+"""What a node does for its mounts that depends on its role.
+
+role      its sessions are       it answers                       class
+leader    in its log             everything                       leader/leader_role.py:LeaderRole
+proxy     at the leader          reads under a shared lease       forwarder.py:Forwarder, with proxy/
+mirror    at the source          reads, from its copy             forwarder.py:Forwarder, with mirror/
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from keelfs.core.model import Volume
+from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.replica.read_barrier import Barrier
+from keelfs.metaserver.session.forwarding import Forwarded
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos import meta_pb2
+
+
+class Role(Protocol):
+    @property
+    def barrier(self) -> Barrier | None:
+        """What shows that the state here is current. None if it always is, or if shared leases show it."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the node should take no further frames."""
+
+    async def wait_for_capacity(self) -> None:
+        """Return when it is not full."""
+
+    async def reach(self, volume: Volume, path: bytes) -> None:
+        """Return when no lease is in the way of a path from the volume's root."""
+
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> Forwarded | None:
+        """See Forwarding. None: the mount gets, or has, a session of this node."""
+
+    def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
+        """A session of this node was opened. Raises AttachRefused."""
+
+    def abandon(self, forwarded: Forwarded | None) -> None:
+        """The attach was refused after `open`."""
+
+    def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
+        """Complete a new stream, and the `attached` in its frame."""
+
+    def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
+        """The stream has become its session's current one."""
+
+    def left(self, stream: Stream) -> None:
+        """The stream has ended."""
+
+    def reattached(self, session: int) -> None:
+        """See Forwarding."""
+
+    def forwards(self, stream: Stream) -> bool:
+        """Whether the stream's session is elsewhere."""
+
+    def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
+        """A frame has arrived. This does not wait for the turn of its identity."""
+
+    def renew(self, stream: Stream) -> None:
+        """The mount asks for a renewal of its lease."""
+
+    def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
+        """Execute or forward the work of a frame, within a turn of the stream's lane. Raises FrameError."""

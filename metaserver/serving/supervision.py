@@ -1,0 +1,146 @@
+"""Ends the sessions that may not go on: those that have lost their grant, exceed a limit, have stalled a node, or detach."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks
+from keelfs.core.access import grant as grants
+from keelfs.core.entry import AddGrant, Item, Result, RevokeGrant
+from keelfs.metaserver.limits.owners import owner_of
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.session_tables import SessionTables
+from keelfs.metaserver.session import stalls
+from keelfs.metaserver.session.endings import DETACHED, FAILED, FENCED
+from keelfs.metaserver.session.permits import REVIEW_S
+from keelfs.metaserver.session.sessions import LiveSession
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protocol import wire
+from keelfs.protos import admin_pb2
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
+
+
+class Supervision:
+    """For one leadership or proxy. Call `end` when that ends."""
+
+    def __init__(self, resources: ServerResources, tables: SessionTables) -> None:
+        self._resources = resources
+        self._tables = tables
+        self._sessions = tables.sessions
+        self._tasks = BackgroundTasks()  # each closes one session
+        self.cluster_sessions = 0  # as of the last attach
+
+    def end(self) -> None:
+        self._tasks.cancel()
+
+    # --- grants ---
+
+    @property
+    def handlers(self) -> Handlers:
+        return dict.fromkeys((AddGrant, RevokeGrant), self._on_grant_changed)
+
+    def _on_grant_changed(self, item: Item, _: Result) -> None:
+        """Apply a new or revoked grant before the administrator gets the answer."""
+        assert isinstance(item.op, AddGrant | RevokeGrant)
+        name = item.op.name if isinstance(item.op, RevokeGrant) else grants.decode(item.op.grant_json).name
+        if isinstance(item.op, AddGrant):
+            self._resources.policy.suspended.discard(grants.decode(item.op.grant_json))
+        self.review_name(name)
+
+    def review_name(self, name: str) -> None:
+        """Check the sessions that depend on this name's grants."""
+        for session in self._tables.all_sessions():
+            if session.permit is None or session.permit.caller.depends_on(name):
+                self.review(session)
+
+    async def review_sessions(self) -> None:
+        """Check all sessions against their grants, again and again. Thousands take turns, but expiry does not wait.
+        A proxy checks its own mounts, and ends their streams. All nodes together check REVIEWS_PER_TURN at a time."""
+        for turn in itertools.count():
+            await asyncio.sleep(REVIEW_S)
+            every = [*self._sessions.unproxied(), *(one.session for one in self._tables.forwarded.values())]
+            turns, now_s = 1 + max(len(every), self.cluster_sessions) // REVIEWS_PER_TURN, self._resources.policy.clock()
+            due = every[turn % turns :: turns]
+            if turns > 1:
+                due += [one for one in every if one.permit is not None and one.permit.expires_s <= now_s]
+            async for session in paced(due):
+                self.review(session)
+
+    def review(self, session: LiveSession) -> None:
+        """End the session's stream if its grant has changed, and the session if it has none."""
+        ending = self._tables.permits.review(session)
+        if ending is None:
+            return
+        if session.stream is not None:
+            session.stream.end(ending)
+        if ending.code == End.PERMISSION_DENIED:
+            self.fence(session.id, ending.detail)
+
+    # --- closing sessions ---
+
+    def fence(self, number: int, why: str) -> None:
+        """End a session that has lost its grant, or exceeds a limit. It takes no further request."""
+        session = self._sessions.get(number)
+        if session is None or session.fenced:
+            return
+        _log.error("closing a session; its mount sets unsynced changes aside", session=number, client=session.client, why=why)
+        session.fenced = True
+        if session.stream is not None:
+            session.stream.end(FENCED._replace(detail=f"{FENCED.detail}: {wire.printable(why)}"))
+        self._tasks.start(self._expire(session))
+
+    def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
+        """See Observers. A change that has stalled the nodes has taken effect, so its client may ask for its result again."""
+        self._tables.budgets.applied(items, costs)
+        for at, seconds in costs.items():
+            if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[at].session)) is not None:
+                self.stalled(session, type(items[at].op).__name__.lower(), seconds, 0)
+
+    def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None:
+        """A request of the session has stalled this node. `request`: its id, if it was interrupted."""
+        stall = admin_pb2.Stall(session=session.id, identity=session.identity, client=session.client, operation=operation)
+        stall.node, stall.seconds, stall.request = self._resources.config.name, seconds, request
+        if session.permit is not None:
+            stall.place, stall.address = owner_of(session.permit.caller).place, session.permit.caller.address
+        self._resources.stalls.note(stall, is_own=True)
+        self.refuse_stalled(stall)
+
+    def refuse_stalled(self, stall: admin_pb2.Stall) -> None:
+        """End the streams that are refused after a stall of any node, and let its session expire."""
+        for session in self._tables.all_sessions():
+            if session.identity != stall.identity or session.stream is None or session.permit is None:
+                continue
+            if ending := self._resources.stalls.refusal(session.permit.caller, session.id, is_open=True):
+                session.stream.end(ending)
+        if (guilty := self._sessions.get(stall.session)) is not None:
+            self._tasks.start(self._expire(guilty))
+
+    async def _expire(self, session: LiveSession) -> None:
+        with contextlib.suppress(ReplicationError):  # then it expires
+            await self._sessions.close(session, expired=True)
+
+    def detach(self, session: LiveSession, stream: Stream) -> None:
+        """Close the session at the client's request."""
+        self._tasks.start(self._detach(session, stream))
+
+    async def _detach(self, session: LiveSession, stream: Stream) -> None:
+        try:
+            await self._sessions.close(session, expired=False)
+            stream.end(DETACHED)
+        except ReplicationError as error:
+            stream.end(self._tables.streams.ending_of(error))
+        except Exception as error:
+            self._resources.on_fatal(error)
+            stream.end(FAILED)

@@ -1,0 +1,38 @@
+"""The sessions that a mirror or a proxy opens for mounts without one at the source or the leader (forwarding.py).
+
+They exist only in this node's memory; at another node, these clients start over. They can only read.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Final
+
+from keelfs.core import entry as ops
+from keelfs.core.entry import Item, Result
+from keelfs.core.model import Session
+from keelfs.metaserver.replica.observers import Observers
+
+#: Local sessions have numbers that no logged session will ever have.
+FIRST_SESSION: Final = 1 << 62
+
+
+class LocalSessions:
+    """Implements SessionLog. `observers` are told as if the operations were logged."""
+
+    def __init__(self, now_ns: int) -> None:
+        self.records: Final[dict[int, Session]] = {}
+        self.observers: Final = Observers()
+        self._numbers = itertools.count(FIRST_SESSION + now_ns)  # a later leader uses other numbers
+
+    async def call(self, op: ops.Op) -> Result:
+        if isinstance(op, ops.OpenSession):
+            number = next(self._numbers)
+            self.records[number] = Session(number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity)
+            result = Result(first=number)
+        else:
+            assert isinstance(op, ops.CloseSession)
+            self.records.pop(op.session, None)
+            result = Result(count=1)
+        self.observers.notify([Item(0, 0, 0, op)], [result])
+        return result

@@ -1,0 +1,120 @@
+"""The streams of one leadership or proxy: what ends them all, or all of one volume, and what they are all told."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import Final
+
+from keelfs.core import reads
+from keelfs.core.cluster import catalog
+from keelfs.core.entry import Item, LeaveVolume, Result, SetPlace, SetVolume
+from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.txn import ReadTxn
+from keelfs.metaserver.replica.observers import Handlers
+from keelfs.metaserver.replica.read_barrier import NoQuorum
+from keelfs.metaserver.replica.writes import VolumeFrozen
+from keelfs.metaserver.session.endings import FROZEN, MOVED, STOPPING, Ending
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos import meta_pb2
+from keelfs.protos.meta_pb2 import End, Notification
+from keelfs.raft.errors import NotLeader, OutcomeUnknown, ReplicationError, Stopped
+
+_SESSIONS_STEP: Final = 256
+
+
+class StreamTable:
+    """`closed`: why no stream is accepted any more. `addresses`: the nodes' client addresses at the start."""
+
+    def __init__(self, txn: ReadTxn, addresses: Sequence[str]) -> None:
+        self._txn = txn
+        self._streams: set[Stream] = set()
+        self.closed: Ending | None = None
+        self._told_addresses, self._told_sessions = tuple(addresses), 0
+        self.freezes = 0  # counts when moves freeze or thaw volumes, because an attach that waits must notice that
+        self._frozen_at: dict[int, int] = {}  # the count, by volume
+
+    def add(self, stream: Stream) -> None:
+        self._streams.add(stream)
+
+    def discard(self, stream: Stream) -> None:
+        self._streams.discard(stream)
+
+    def __len__(self) -> int:
+        return len(self._streams)
+
+    def close(self, ending: Ending) -> None:
+        """End every stream and refuse new ones. Only the first call's ending counts."""
+        self.closed = self.closed or ending
+        self.end_all(self.closed)
+
+    def end_all(self, ending: Ending) -> None:
+        """End every stream. The clients may reconnect."""
+        for stream in tuple(self._streams):
+            stream.end(ending)
+
+    def ending_of(self, error: ReplicationError) -> Ending:
+        """The ending for a client whose operation was not logged, or may not have been. The client sends it again with the same
+        seq."""
+        if self.closed is not None:
+            return self.closed
+        if isinstance(error, NotLeader) or type(error) is OutcomeUnknown:  # the latter when this node has just lost the lead
+            return Ending(End.UNAVAILABLE, "not-leader", str(error))
+        if isinstance(error, VolumeFrozen):
+            return FROZEN
+        if isinstance(error, NoQuorum):
+            return Ending(End.UNAVAILABLE, "no-quorum", str(error))
+        if isinstance(error, Stopped):
+            return STOPPING
+        return Ending(End.UNAVAILABLE, "failed", str(error))
+
+    def announce_members(self, addresses: Sequence[str], sessions: int) -> None:
+        """Send clients the nodes' addresses when they have changed, and the number of sessions when it has changed a lot."""
+        told = self._told_sessions
+        if tuple(addresses) == self._told_addresses and abs(sessions - told) <= max(_SESSIONS_STEP, told // 2):
+            return
+        self._told_addresses, self._told_sessions = tuple(addresses), sessions
+        members = Notification(members=meta_pb2.Members(addresses=addresses, sessions=sessions))
+        for stream in self._streams:
+            stream.notify(members)
+
+    def announce_limits(self, volume: int, limited: bool) -> None:
+        """Tell every client of a volume whether it has limits now."""
+        for stream in self._streams:
+            if stream.volume == volume:
+                stream.notify(Notification(limits_changed=meta_pb2.LimitsChanged(limited=limited)))
+
+    # --- moves ---
+
+    def is_frozen_since(self, volume: int, freezes: int) -> bool:
+        """Whether a move has frozen the volume since `self.freezes` had this value."""
+        return self._frozen_at.get(volume, 0) > freezes
+
+    @property
+    def handlers(self) -> Handlers:
+        return {SetVolume: self._on_moved, LeaveVolume: self._on_leaving, SetPlace: self._on_placed}
+
+    def _on_moved(self, item: Item, _: Result) -> None:
+        """End a volume's streams when its data moves, or its rules change: clients learn both when they attach again."""
+        if isinstance(item.op, SetVolume) and (item.op.moves_data or item.op.changes_rules):
+            for stream in [one for one in self._streams if one.volume == item.op.volume]:
+                stream.end(MOVED)
+
+    def _on_leaving(self, item: Item, result: Result) -> None:
+        """End the streams of a volume that a move has frozen."""
+        assert isinstance(item.op, LeaveVolume)
+        if result.first:
+            self._freeze(item.op.volume)
+
+    def _on_placed(self, item: Item, _: Result) -> None:
+        """End the streams of a copy that turns out to be outdated. Their next attach gets a referral."""
+        assert isinstance(item.op, SetPlace)
+        with contextlib.suppress(FsError, CorruptState):
+            if catalog.is_outdated(self._txn, volume := reads.volume_by_name(self._txn, item.op.name).id):
+                self._freeze(volume)
+
+    def _freeze(self, volume: int) -> None:
+        self.freezes += 1
+        self._frozen_at[volume] = self.freezes
+        for stream in [one for one in self._streams if one.volume == volume]:
+            stream.end(FROZEN)
