@@ -33,3 +33,42 @@ class LoopClock:
 
     async def sleep(self, delay_s: float, /) -> None:
         await asyncio.sleep(delay_s)
+
+
+class Alarm:
+    """Calls a function after a delay, and can be set again, also by that function. Without a `clock` it uses the running loop.
+    `is_set`: a call is due."""
+
+    __slots__ = ("_call", "_clock", "_is_closed", "_timer", "is_set")
+
+    def __init__(self, call: Callable[[], None], clock: Clock | None = None) -> None:
+        self.is_set = False
+        self._call = call
+        self._clock = clock
+        self._is_closed = False
+        self._timer: Timer | None = None
+
+    def set(self, delay_s: float) -> None:
+        """Set the alarm. If it is set already, it keeps its time."""
+        if not (self.is_set or self._is_closed):
+            self._timer = (self._clock or asyncio.get_running_loop()).call_later(delay_s, self._ring)
+            self.is_set = True
+
+    def reset(self, delay_s: float) -> None:
+        """Set the alarm to this time, whatever it was set to."""
+        self.cancel()
+        self.set(delay_s)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self.is_set = None, False
+
+    def close(self) -> None:
+        """Cancel the alarm for good, so that it cannot outlive its owner."""
+        self._is_closed = True
+        self.cancel()
+
+    def _ring(self) -> None:
+        self._timer, self.is_set = None, False
+        self._call()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache, partial
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.core import machine, quarantine, reads, volumes
 from keelfs.core.cluster import catalog, moves
@@ -39,9 +39,14 @@ _IDLE_ENTRY_S: Final = 600.0
 _NEVER: Final = (1 << 63) - 1
 
 
-class BackgroundWork:
-    """`copied_ns`: as `needed_ns` of Deletes. `owns_data`: whether this cluster may delete objects."""
+class DataOwner(Protocol):
+    """The part of LeaderState that decides which objects may be deleted."""
 
+    def owns_data(self) -> bool: ...
+    def copied_ns(self) -> int | None: ...
+
+
+class BackgroundWork:
     def __init__(
         self,
         resources: ServerResources,
@@ -49,8 +54,7 @@ class BackgroundWork:
         writes: Writes,
         stores: StoreWatch,
         backups: VolumeBackups,
-        copied_ns: Callable[[], int | None],
-        owns_data: Callable[[], bool],
+        leader: DataOwner,
     ) -> None:
         store = resources.store
         self._resources = resources
@@ -59,19 +63,13 @@ class BackgroundWork:
         self._leases = leases = tables.leases
         self._stores = stores
         self._backups = backups
-        self._owns_data = owns_data
+        self._leader = leader
         self._in_grace: set[int] = set()  # volumes that have arrived, and whose open files are not known yet
         self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
         self.sweeper: Final = Sweeper(
             store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity, may_remove=self._may_remove
         )
-        self.deletes: Final = Deletes(
-            self._to_delete,
-            resources.clock,
-            partial(machine.last_time, store),
-            delay_s=resources.config.delete_delay_s,
-            needed_ns=copied_ns,
-        )
+        self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
         self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
@@ -85,7 +83,7 @@ class BackgroundWork:
     def start_writers(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         """Start the tasks that change the state. A mirror leaves these to its source."""
         store, writes = self._resources.store, self._writes
-        if (buckets := self._resources.config.buckets) is not None and self._owns_data():
+        if (buckets := self._resources.config.buckets) is not None and self._leader.owns_data():
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
         tasks.start("reaper", self.orphans.run)
         tasks.start("sweeper", self.sweeper.run)
@@ -136,11 +134,19 @@ class BackgroundWork:
         must_stay = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
         return volumes.CLUSTER if must_stay else inode.volume
 
-    def _to_delete(self, after: int) -> Iterator[Doomed]:
+    # --- DeleteQueue ---
+
+    def log_ns(self) -> int:
+        return machine.last_time(self._resources.store)
+
+    def needed_ns(self) -> int | None:
+        return self._leader.copied_ns()
+
+    def to_delete(self, after: int) -> Iterator[Doomed]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
         store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
         The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
-        if not self._owns_data():
+        if not self._leader.owns_data():
             return iter(())
         store = self._resources.store
         held = {volume for volume, _ in quarantine.all_quarantines(store)}

@@ -23,9 +23,10 @@ from functools import partial
 from typing import Final
 
 from keelfs.base.log import get_logger
-from keelfs.core import machine, reads
-from keelfs.core.cluster import formats, mirror, succession
+from keelfs.core import reads
+from keelfs.core.cluster import mirror, succession
 from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.entry import Item
 from keelfs.metaserver.background import snapshot_space, space
 from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.rehearsals import Rehearsals
@@ -45,7 +46,7 @@ from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
-from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.changes import Changes
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
@@ -57,7 +58,6 @@ from keelfs.metaserver.session.sessions import LiveSession, Sessions
 from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
-#: Logged and not answered yet; more operations wait and share the next entry.
 _ENTRIES_IN_PROGRESS: Final = 4
 MEMBERS_INTERVAL_S: Final = 1.0
 
@@ -69,7 +69,7 @@ def _why_read_only(source: mirror.Mirror) -> str:
     return f"this is a mirror of {source.source}; {only}"
 
 
-class LeaderState(ServingState):
+class LeaderState(ServingState, WriteConditions):
     """`downlinks`: None on a single node, and at a mirror."""
 
     tables: LeaderTables
@@ -79,11 +79,11 @@ class LeaderState(ServingState):
         source = mirror.find(store)
         self.is_mirror = source is not None
         if source is None:
-            self.writes = self._make_writes(resources, stores)
+            self.writes = self._make_writes(resources)
             record_of, ttl_s = partial(reads.session, store), config.session_ttl_s
             sessions = Sessions(self.writes, record_of, resources.clock, self, ttl_s=ttl_s, sessions_max=config.sessions_max)
         else:
-            self.writes = MirrorWrites(resources.replicator, resources.time.steady_ns, _why_read_only(source))
+            self.writes = MirrorWrites(resources.replicator, store, resources.time.steady_ns, _why_read_only(source))
             sessions = self._local_sessions(resources)
         tables, writes = LeaderTables(resources, sessions, self._on_free), self.writes
         super().__init__(resources, tables, stores)
@@ -92,7 +92,7 @@ class LeaderState(ServingState):
         self.mirroring: Final = Mirroring(resources, source, writes, sessions)
         self.archiver: Final = Archiver(resources, self.owns_data)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
-        self.background = BackgroundWork(resources, tables, writes, stores, self.volume_backups, self.copied_ns, self.owns_data)
+        self.background = BackgroundWork(resources, tables, writes, stores, self.volume_backups, self)
         self.activity: Final = LeaderActivity(resources)
         self.barrier: Final = (
             Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
@@ -159,23 +159,17 @@ class LeaderState(ServingState):
         limits = (self.mirroring.followed_by.needed_ns(), self.archiver.needed_ns())
         return min([one for one in limits if one is not None], default=None)
 
-    def _make_writes(self, resources: ServerResources, stores: StoreWatch) -> Writes:
-        config, store = resources.config, resources.store
+    def _make_writes(self, resources: ServerResources) -> Writes:
         return Writes(
             resources.replicator,
+            resources.store,
             resources.time.steady_ns,
             wall_ns=resources.time.wall_ns,
-            entries_in_progress=_ENTRIES_IN_PROGRESS,
-            on_fatal=resources.on_fatal,
-            kept_result=lambda session, seq: machine.find_result(store, session, seq),
             clock=resources.clock,
-            volume_of=partial(machine.volume_of, store),
-            is_shared=resources.is_shared,
-            shared_s=config.wait_max_s,
-            refusal=stores.refusal,
+            limits=WriteLimits(entries_in_progress=_ENTRIES_IN_PROGRESS, shared_s=resources.config.wait_max_s),
+            conditions=self,
             restart=resources.restart,
-            state_format=partial(formats.of_state, store),
-            txn=store,
+            on_fatal=resources.on_fatal,
         )
 
     @property
@@ -287,6 +281,15 @@ class LeaderState(ServingState):
         self.leasing.recall_forbidden()
 
     # --- from one component to a later one ---
+
+    def refusal(self, item: Item, volume: int) -> str:
+        return self.stores.refusal(item, volume)
+
+    def is_late(self, session: int) -> bool:
+        return self.leases.is_late(session)
+
+    def is_shared(self, index: int) -> bool:
+        return self._resources.is_shared(index)
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)

@@ -33,7 +33,6 @@ class Leasing:
         self._txn = resources.store
         self._leases = leases = tables.leases
         self._writes = writes
-        writes.is_late = leases.is_late
         self._stores = stores
         self._owns_data = owns_data
         self.admission: Final = Admission(

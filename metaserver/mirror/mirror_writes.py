@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
+from keelfs.core.txn import ReadTxn
 from keelfs.core.volumes import CLUSTER
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.raft.api import Replicator
@@ -15,8 +16,8 @@ from keelfs.raft.api import Replicator
 class MirrorWrites(Writes):
     """`why_not`: for a refused operation. The changes of mounts go to the source (forwarded_session.py)."""
 
-    def __init__(self, replicator: Replicator, clock_ns: Callable[[], int], why_not: str) -> None:
-        super().__init__(replicator, clock_ns)
+    def __init__(self, replicator: Replicator, txn: ReadTxn, clock_ns: Callable[[], int], why_not: str) -> None:
+        super().__init__(replicator, txn, clock_ns)
         self._refusal = Result(errno.EROFS, why_not)
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER) -> None:

@@ -29,10 +29,13 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from keelfs.base.clock import Alarm
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, volumes
+from keelfs.core.cluster import formats
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots import removal
@@ -50,8 +53,6 @@ from keelfs.raft.errors import NotLeader, Refused, ReplicationError, Stopped
 #: Receives an operation's result, or the error because of which there is none. It may still take effect.
 Done = Callable[[Result | ReplicationError], None]
 
-#: How long background operations wait for an entry to join.
-DEFER_S: Final = 0.02
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
 #: Accepted when space is short, but they grow the metadata if a snapshot has their inodes.
@@ -61,6 +62,7 @@ _SAVING: Final = frozenset(
 )
 _LONG_WALKS_S: Final = 0.001
 _SHARED_LOOK_S: Final = 0.02
+_IS_DAMAGED: Final = attrgetter("damaged")
 
 
 class VolumeFrozen(ReplicationError):
@@ -75,6 +77,15 @@ class _Waiting(NamedTuple):
     request: bytes | None
     done: Done
     volume: int
+
+
+class _Damaged(NamedTuple):
+    """An applied entry with a refusal because of damage. Its results wait for `is_shared`, at most until `until_s`."""
+
+    index_applied: int
+    until_s: float
+    batch: list[_Waiting]
+    results: Sequence[Result]
 
 
 def _size(waiting: _Waiting) -> int:
@@ -111,72 +122,80 @@ def _ignore(_: Result | ReplicationError) -> None:
     """For an operation whose owner was already told that the outcome is unknown."""
 
 
+class WriteLimits(NamedTuple):
+    entry_items: int = 1024
+    entry_bytes: int = 4 << 20
+    entries_in_progress: int = 1  # logged and not answered yet; more operations wait and share the next entry
+    queue_items: int = 16384
+    defer_s: float = 0.02  # how long background operations wait for an entry to join
+    shared_s: float = 10.0  # how long a refusal because of damage waits for `is_shared`
+
+
+class WriteConditions:
+    """What a leader knows beyond the state. These are the answers of a tool that has the log to itself."""
+
+    def refusal(self, item: Item, volume: int) -> str:
+        """Why the operation gets EROFS; empty if it does not."""
+        return ""
+
+    def is_late(self, session: int) -> bool:
+        """Whether the session has lost its leases."""
+        return False
+
+    def is_shared(self, index: int) -> bool:
+        """Whether a majority is known to have the same state at this index."""
+        return True
+
+
+_LIMITS: Final = WriteLimits()
+_ALONE: Final = WriteConditions()
+
+
 class Writes:
     """The queue of operations in front of the replicator."""
 
     def __init__(
         self,
         replicator: Replicator,
+        txn: ReadTxn,
         clock_ns: Callable[[], int],
         *,
         wall_ns: Callable[[], int] = lambda: 0,
-        entry_items: int = 1024,
-        entry_bytes: int = 4 << 20,
-        entries_in_progress: int = 1,
-        queue_items: int = 16384,
-        on_fatal: Callable[[BaseException], None] | None = None,
-        kept_result: Callable[[int, int], Result | None] = lambda session, seq: None,
         clock: Callable[[], float] = time.monotonic,
-        defer_s: float = DEFER_S,
-        volume_of: Callable[[ops.Op], int] = lambda op: volumes.CLUSTER,
-        is_shared: Callable[[int], bool] = lambda index: True,
-        shared_s: float = 10.0,
-        refusal: Callable[[Item, int], str] = lambda item, volume: "",
+        limits: WriteLimits = _LIMITS,
+        conditions: WriteConditions = _ALONE,
         restart: Restart | None = None,
-        state_format: Callable[[], int] = lambda: 0,
-        txn: ReadTxn | None = None,
+        on_fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
-        """`clock_ns`: the steady time. `wall_ns`: the time of day.
-        `on_fatal`: called with a bug in this module, after which nothing more is logged. `kept_result(session, seq)`: the
-        result that the state keeps for an operation. `clock`: monotonic seconds. `volume_of`: the volume of one of the
-        service's own operations (core/volumes.py). `is_shared`: whether a majority is known to have the same state at that
-        index; refusals because of damage wait for this up to `shared_s`. `state_format`: see core/cluster/formats.py. `txn`:
-        the state, to estimate walks. `refusal`: why an operation on a volume gets EROFS, if it does."""
+        """`txn`: the state. `clock_ns`: the steady time. `wall_ns`: the time of day. `clock`: monotonic seconds.
+        `on_fatal`: called with a bug in this module, after which nothing more is logged."""
         self._replicator = replicator
+        self._txn = txn
         self._clock_ns = clock_ns
         self._wall_ns = wall_ns
-        self._work = None if txn is None else EntryWork(txn)
-        self._entry_items = entry_items
-        self._entry_bytes = entry_bytes
-        self._entries_in_progress = entries_in_progress
-        self._queue_items = queue_items
-        self._on_fatal = on_fatal
-        self._kept_result = kept_result
         self._clock = clock
-        self._defer_s = defer_s
-        self._volume_of = volume_of
-        self._is_shared = is_shared
-        self._shared_s = shared_s
-        self._refusal_of = refusal
+        self._limits = limits
+        self._conditions = conditions
         self._restart = restart or Restart()
-        self._state_format = state_format
-        self._txn = txn
+        self._on_fatal = on_fatal
+        self._work = EntryWork(txn)
         self._walks: dict[int, Walks] = {}  # of each batch in progress, by the number of its last entry
         self.long_walks: set[int] = set()  # volumes that may have had some; only there is each change worth an estimate
         self._last_volume = -1  # of the newest entry; -1: not known
         self._switched = -1  # the number of the first entry after the last change of volume
         self._queue: deque[_Waiting] = deque()
         self._deferred: list[_Waiting] = []  # background operations
+        self._deferral = Alarm(self._queue_deferred)
         self._in_progress: dict[int, list[_Waiting]] = {}  # submitted entries, by a number of their own, oldest first
         self._numbers = itertools.count()
         self._progress_s = 0.0  # when the last entry was answered, or the oldest in progress submitted
-        self._damaged: dict[int, list[tuple[_Waiting, Result]]] = {}  # refusals that wait for `is_shared`, by index
+        self._damaged: list[_Damaged] = []
+        self._damage_check = Alarm(self._return_shared)
         self._scheduled = False
         self._answered = asyncio.Event()  # never stays set
         self._short_since_s = 0.0
         self.space_short: str | None = None  # why operations that consume space are refused; None if they are not
         self.may_save = True  # False: snapshots have used their part of the reserve (background/snapshot_space.py)
-        self.is_late: Callable[[int], bool] = lambda session: False  # LeaseTable.is_late
         self._stopping = False
         self._ended = False
         replicator.on_ready = self._submit_entries
@@ -184,7 +203,7 @@ class Writes:
     @property
     def queued(self) -> int:
         """How many submitted operations have no result yet."""
-        in_entries = sum(map(len, self._in_progress.values())) + sum(map(len, self._damaged.values()))
+        in_entries = sum(map(len, self._in_progress.values())) + sum(len(one.batch) for one in self._damaged)
         return len(self._queue) + len(self._deferred) + in_entries
 
     @property
@@ -203,12 +222,18 @@ class Writes:
             self._short_since_s = self._clock()
         self.space_short = reason
 
-    def _must_accept(self, item: Item) -> bool:
-        """Whether the operation may have taken effect, or a mount has answered for it: leases are being recalled."""
-        return (bool(item.at_ns) and self._clock() - self._short_since_s < RECALLED_S) or self.is_again(item.session, item.seq)
+    def _lack_of_space(self, item: Item, volume: int, reason: str) -> Result | None:
+        """The refusal of an operation while space is short; None if it is accepted."""
+        if item.at_ns and self._clock() - self._short_since_s < RECALLED_S:
+            return None  # a mount has answered for it, and its leases are being recalled
+        if machine.OPS[type(item.op)].needs_space:
+            return Result(errno.ENOSPC, reason)
+        if not self.may_save and self._may_grow_snapshots(item.op, volume):
+            return Result(errno.ENOSPC, f"{reason}, and snapshots keep what changes; delete a snapshot or a backup")
+        return None
 
     def _may_grow_snapshots(self, op: ops.Op, volume: int) -> bool:
-        if type(op) not in _SAVING or self._txn is None:
+        if type(op) not in _SAVING:
             return False
         if type(op) is ops.Sweep and not op.victims and removal.has_work(self._txn, volume):
             return False  # it removes a deleted snapshot, and nothing else
@@ -223,18 +248,15 @@ class Writes:
             done(NotLeader(None) if self._ended else Stopped("the server is stopping"))
             return
         operation = machine.OPS[type(item.op)]
-        if operation.since and operation.since > self._state_format():
+        if operation.since and operation.since > formats.of_state(self._txn):
             advice = "upgrade all nodes, then run `keelfs cluster finalize`"
             done(Result(errno.ENOSYS, f"this operation needs a state of format {operation.since}; {advice}"))
             return
-        if self.space_short is not None and operation.needs_space and not self._must_accept(item):
-            done(Result(errno=errno.ENOSPC, detail=self.space_short))
-            return
-        if self.space_short and not self.may_save and self._may_grow_snapshots(item.op, volume) and not self._must_accept(item):
-            done(Result(errno.ENOSPC, f"{self.space_short}, and snapshots keep what changes; delete a snapshot or a backup"))
-            return
-        if (why := self._refusal_of(item, volume)) and not self.is_again(item.session, item.seq):
-            done(Result(errno.EROFS, why))
+        refusal = None if self.space_short is None else self._lack_of_space(item, volume, self.space_short)
+        if refusal is None and (why := self._conditions.refusal(item, volume)):
+            refusal = Result(errno.EROFS, why)
+        if refusal is not None and not self.is_again(item.session, item.seq):
+            done(refusal)
             return
         if type(item.op) is ops.LeaseIds and item.op.kind == ops.LEASE_SLICES:
             self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
@@ -242,17 +264,16 @@ class Writes:
         self._schedule()
 
     async def call(self, op: ops.Op, *, can_wait: bool = False, by: str = "") -> Result:
-        """Carry out one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. `by`: the
+        """Execute one of the service's own operations. With `can_wait`, it waits a moment for an entry to join. `by`: the
         identity that asked for it. Raises ReplicationError when it was not logged or its outcome is unknown."""
         try:
-            volume = self._volume_of(op)
+            volume = machine.volume_of(self._txn, op)
         except CorruptState as damage:  # an entry without a volume would stop every node
             return Result(errno.EIO, f"the operation needs damaged metadata: {damage}")
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         waiting = _Waiting(Item(0, 0, 0, op, 0, by), None, partial(settle, future), volume)
         if can_wait and not self._stopping and not self._queue:
-            if not self._deferred:
-                asyncio.get_running_loop().call_later(self._defer_s, self._queue_deferred)
+            self._deferral.set(self._limits.defer_s)
             self._deferred.append(waiting)
         else:
             self.submit(waiting.item, None, waiting.done, volume)
@@ -268,7 +289,7 @@ class Writes:
     @property
     def full(self) -> bool:
         """Whether the queue is too long to accept more operations."""
-        return len(self._queue) >= self._queue_items
+        return len(self._queue) >= self._limits.queue_items
 
     async def wait_for_capacity(self) -> None:
         """Wait until the queue is short enough to take more."""
@@ -280,7 +301,7 @@ class Writes:
         its first result."""
         if not session:
             return False
-        return self._kept_result(session, seq) is not None or any(
+        return machine.find_result(self._txn, session, seq) is not None or any(
             one.item.seq == seq and one.item.session == session for one in chain(*self._in_progress.values(), self._queue)
         )
 
@@ -299,15 +320,18 @@ class Writes:
         self._stopping = self._ended = True
         self.give_up(error)
         self._in_progress.clear()
+        self._walks.clear()
 
     def give_up(self, error: ReplicationError) -> None:
         """Fail all waiting operations, because their outcome is not known. Entries in progress may still be applied."""
-        damaged = [waiting for batch in self._damaged.values() for waiting, _ in batch]
+        damaged = [waiting for one in self._damaged for waiting in one.batch]
         waiting = [*damaged, *chain.from_iterable(self._in_progress.values()), *self._deferred, *self._queue]
         for number, batch in self._in_progress.items():
             self._in_progress[number] = [one._replace(done=_ignore) for one in batch]
         self._damaged.clear()
+        self._damage_check.cancel()
         self._deferred.clear()
+        self._deferral.cancel()
         self._queue.clear()
         self._progress_s = self._clock()
         for one in waiting:
@@ -319,6 +343,7 @@ class Writes:
         self._stopping = True
         self.give_up(Stopped(f"the server failed: {error!r}"))
         self._in_progress.clear()
+        self._walks.clear()
         if self._on_fatal is None:
             raise error
         self._on_fatal(error)
@@ -331,7 +356,7 @@ class Writes:
     # --- entries ---
 
     def _schedule(self) -> None:
-        if not self._scheduled and len(self._in_progress) < self._entries_in_progress:
+        if not self._scheduled and len(self._in_progress) < self._limits.entries_in_progress:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._submit_scheduled)
 
@@ -343,28 +368,28 @@ class Writes:
         """Submit the next operations, one entry for each volume, and have them synced together."""
         if not (self._queue or self._deferred):  # as after most flushes of a replicator that syncs in its thread
             return
-        if self._ended or self._replicator.busy or len(self._in_progress) >= self._entries_in_progress:
+        if self._ended or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
             return
-        self._walks = {number: walks for number, walks in self._walks.items() if number in self._in_progress}
-        walks = None if self._txn is None else Walks(self._txn, self._walks.values())
+        walks = Walks(self._txn, self._walks.values())
         batch = self._gather(walks)
         if not batch:
             return
         if not self._in_progress:
             self._progress_s = self._clock()
-        entries = [(next(self._numbers), volume, part) for volume, part in _by_volume(batch, self.is_late)]
-        self._in_progress.update({number: part for number, _, part in entries})
-        if walks is not None:
-            self._walks[entries[-1][0]] = walks
+        entries = []
+        for volume, part in _by_volume(batch, self._conditions.is_late):
+            self._in_progress[number := next(self._numbers)] = part
+            entries.append((number, volume, part))
             if walks.seconds > _LONG_WALKS_S:
-                self.long_walks.update([volume for _, volume, _ in entries])
+                self.long_walks.add(volume)
+        self._walks[number] = walks
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
         except Exception as error:
             self._break(error)
             return
-        if walks is not None and walks.seconds >= WALKS_S:  # the estimate was long too, and a single node applies at once
+        if walks.seconds >= WALKS_S:  # the estimate was long too, and a single node applies at once
             asyncio.get_running_loop().call_soon(self._flush)
         else:
             self._flush()
@@ -375,23 +400,26 @@ class Writes:
         except Exception as error:
             self._break(error)
 
-    def _gather(self, walks: Walks | None) -> list[_Waiting]:
-        """Take the next operations: as many as the limits of an entry allow, and at least one if none is in progress."""
-        queue, size, estimate = self._queue, 0, self._work
-        work = earlier = estimate.begin(len(self._in_progress)) if estimate is not None else 0
+    def _gather(self, walks: Walks) -> list[_Waiting]:
+        """Take the next operations: as many as fit, and at least one if no entry is in progress. Items and bytes are limited
+        for each entry. Work and walks are limited together with the entries in progress, which one step may apply."""
+        queue, limits = self._queue, self._limits
         taken, self._deferred = self._deferred, []
-        left_s = WALKS_S - sum([one.seconds for one in self._walks.values()])
-        while queue and len(taken) < self._entry_items and (walks is None or walks.seconds < left_s):
+        size, walks_max_s = 0, WALKS_S
+        for earlier in self._walks.values():
+            walks_max_s -= earlier.seconds
+        work = earlier_work = self._work.begin(len(self._in_progress))
+        while queue and len(taken) < limits.entry_items and walks.seconds < walks_max_s:
             size += _size(queue[0])
-            more = estimate.of(queue[0].item) if estimate is not None else 1
-            if (taken and size > self._entry_bytes) or (work + more > WORK_MAX and (taken or self._in_progress)):
+            more_work = self._work.of(queue[0].item)
+            if size > limits.entry_bytes and taken:
                 break
-            work += more
+            if work + more_work > WORK_MAX and (taken or self._in_progress):
+                break
+            work += more_work
+            walks.add(queue[0].item.op)
             taken.append(queue.popleft())
-            if walks is not None:
-                walks.add(taken[-1].item.op)
-        if estimate is not None:
-            estimate.take(len(taken), work - earlier)
+        self._work.take(len(taken), work - earlier_work)
         return taken
 
     def _submit_entry(self, number: int, volume: int, batch: list[_Waiting]) -> None:
@@ -408,6 +436,7 @@ class Writes:
     def _answer(self, number: int, outcome: Any) -> None:
         """An entry has its results, or failed."""
         batch = self._in_progress.pop(number, None)
+        self._walks.pop(number, None)
         if batch is None:
             return  # this node no longer leads; the callers were told
         self._progress_s = self._clock()
@@ -429,28 +458,31 @@ class Writes:
         self._wake_waiters()
 
     def _return_results(self, batch: list[_Waiting], results: Sequence[Result]) -> None:
-        if any(result.damaged for result in results):
+        if any(map(_IS_DAMAGED, results)):
             index = self._replicator.status().index_applied
-            self._damaged.setdefault(index, []).extend(zip(batch, results, strict=True))
-            self._return_shared(index, self._clock() + self._shared_s)
+            self._damaged.append(_Damaged(index, self._clock() + self._limits.shared_s, batch, results))
+            self._return_shared()
             return
         for waiting, result in zip(batch, results, strict=True):
             waiting.done(VolumeFrozen() if result is machine.FROZEN else result)
 
-    def _return_shared(self, index: int, until_s: float) -> None:
-        """Return the results at `index` when a majority is known to have the same state, or after the time-out."""
-        if not self._is_shared(index) and self._clock() < until_s:
-            asyncio.get_running_loop().call_later(_SHARED_LOOK_S, self._return_shared, index, until_s)
-            return
-        for waiting, result in self._damaged.pop(index, ()):
-            waiting.done(result)
-        self._wake_waiters()
+    def _return_shared(self) -> None:
+        """Return the results of damaged entries once a majority is known to have the same state, or after the time-out."""
+        while self._damaged and (
+            self._conditions.is_shared(self._damaged[0].index_applied) or self._clock() >= self._damaged[0].until_s
+        ):
+            _, _, batch, results = self._damaged.pop(0)
+            for waiting, result in zip(batch, results, strict=True):
+                waiting.done(result)
+            self._wake_waiters()
+        if self._damaged:
+            self._damage_check.set(_SHARED_LOOK_S)
 
     def _refuse(self, batch: list[_Waiting], refused: Refused) -> None:
         """The log did not take an entry. An operation in it that had been sent before gets its first result."""
         for waiting in batch:
             item = waiting.item
-            kept = self._kept_result(item.session, item.seq) if item.session and item.seq else None
+            kept = machine.find_result(self._txn, item.session, item.seq) if item.session and item.seq else None
             if kept is not None:
                 waiting.done(kept)
             elif not self._join_first(waiting):

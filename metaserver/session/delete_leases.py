@@ -20,7 +20,7 @@ import errno
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from keelfs.base.shares import RESERVE_MAX
 from keelfs.core import entry as ops
@@ -63,26 +63,27 @@ class _Point(NamedTuple):
     log_ns: int
 
 
-class Deletes:
-    """The table of leases. `doomed(after)` reads the queue. `clock` returns monotonic seconds, `log_ns` the newest timestamp in
-    the state."""
+class DeleteQueue(Protocol):
+    """The slices that wait for their deletion."""
 
-    def __init__(
-        self,
-        doomed: Callable[[int], Iterator[Doomed]],
-        clock: Callable[[], float],
-        log_ns: Callable[[], int],
-        *,
-        delay_s: float,
-        needed_ns: Callable[[], int | None] = lambda: None,
-    ) -> None:
-        """`needed_ns`: slices queued later than this may still be needed by a mirror or a backup; None: there is no limit."""
-        self._doomed = doomed
-        self._needed_ns = needed_ns
+    def to_delete(self, after: int) -> Iterator[Doomed]:
+        """Those with greater numbers."""
+
+    def log_ns(self) -> int:
+        """The newest timestamp in the state."""
+
+    def needed_ns(self) -> int | None:
+        """Slices queued later than this may still be needed by a mirror or a backup; None: there is no limit."""
+
+
+class Deletes:
+    """The table of leases. `clock` returns monotonic seconds."""
+
+    def __init__(self, queue: DeleteQueue, clock: Callable[[], float], *, delay_s: float) -> None:
+        self._queue = queue
         self._clock = clock
-        self._log_ns = log_ns
         self._delay_s = delay_s
-        self._points = deque([_Point(clock(), log_ns())])
+        self._points = deque([_Point(clock(), queue.log_ns())])
         self._claims: dict[int, _Claim] = {}
         self._turn: dict[int, int] = {}  # the last session notified
         self._barren_until_s: dict[int, float] = {}  # by volume
@@ -160,7 +161,7 @@ class Deletes:
     def _survey(self) -> Counter[int]:
         """Look at the next part of the queue. Returns how many of its slices may be claimed, by volume."""
         before_ns, now_s = self._before_ns(), self._clock()
-        part = list(islice(self._doomed(self._surveyed), SCAN_MAX))
+        part = list(islice(self._queue.to_delete(self._surveyed), SCAN_MAX))
         free: Counter[int] = Counter()
         for one in part:
             if one.queued_ns <= before_ns:
@@ -180,7 +181,7 @@ class Deletes:
 
     def _before_ns(self) -> int:
         """Slices that were queued up to this time are due."""
-        before_ns, needed_ns = self._settled_ns(), self._needed_ns()
+        before_ns, needed_ns = self._settled_ns(), self._queue.needed_ns()
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
     def _is_free(self, slice_: Doomed, now_s: float) -> bool:
@@ -192,7 +193,7 @@ class Deletes:
         now_s, before_ns = self._clock(), self._before_ns()
         due: list[Doomed] = []
         seen = 0
-        for seen, slice_ in enumerate(self._doomed(self._starts.get(volume, 0))):
+        for seen, slice_ in enumerate(self._queue.to_delete(self._starts.get(volume, 0))):
             if len(due) >= limit or seen >= SCAN_MAX + len(self._claims):
                 break
             if slice_.volume == volume and slice_.queued_ns <= before_ns and self._is_free(slice_, now_s):
@@ -206,7 +207,7 @@ class Deletes:
     def _note(self) -> None:
         """Record the log's current position. The newest point is replaced until it is far enough from the one before. This may
         date a position later than it was reached, never earlier."""
-        points, log_ns = self._points, self._log_ns()
+        points, log_ns = self._points, self._queue.log_ns()
         if points[-1].log_ns == log_ns:
             return
         if len(points) > 1 and points[-1].at_s - points[-2].at_s < self._delay_s / _POINTS:

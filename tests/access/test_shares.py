@@ -108,7 +108,7 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
     queue = [Doomed(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
-    monkeypatch.setattr(deletes, "_doomed", lambda after: (one for one in queue if one.slice > after))
+    monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (one for one in queue if one.slice > after))  # noqa: SLF001
     for _ in range(10):
         deletes.announce(())
 

@@ -63,8 +63,8 @@ class _Writes(Writes):
 
 
 class _Leader(LeaderState):
-    def _make_writes(self, resources, stores) -> Writes:
-        return _Writes(resources.replicator, time.time_ns, wall_ns=resources.time.wall_ns)
+    def _make_writes(self, resources) -> Writes:
+        return _Writes(resources.replicator, resources.store, time.time_ns, wall_ns=resources.time.wall_ns)
 
 
 def _fail(error: BaseException) -> None:

@@ -8,7 +8,7 @@ from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.replica.writes import WriteLimits, Writes
 from keelfs.metaserver.store.memory_store import MemoryStore
 
 
@@ -46,7 +46,7 @@ class Bench:
         self.state.observers = Observers()  # as in a leadership: the tables follow what is applied
         self.log = InstantLog(self.state)
         self.now_s = 1000.0
-        self.writes = Writes(self.log, lambda: int(self.now_s * 1e9), defer_s=0)
+        self.writes = Writes(self.log, self.store, lambda: int(self.now_s * 1e9), limits=WriteLimits(defer_s=0))
         self.seq = 0
 
     async def make_volume(self) -> int:

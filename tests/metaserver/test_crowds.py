@@ -9,6 +9,7 @@ import stat
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -238,7 +239,7 @@ async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
         scans.append(after)
         return (reads.Doomed._make([at] + [1] * (len(reads.Doomed._fields) - 1)) for at in range(1, 1000))
 
-    deletes = Deletes(doomed, lambda: now[0], lambda: 1, delay_s=30)
+    deletes = Deletes(SimpleNamespace(to_delete=doomed, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30)
     assert (any(deletes.claim(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
     now[0] = 31
     assert deletes.claim(1, 1, 0)

@@ -27,10 +27,6 @@ ROOT = ops.ROOT
 
 
 class Scene(Bench):
-    def __init__(self):
-        super().__init__()
-        self.writes = writes.Writes(self.log, lambda: int(self.now_s * 1e9), defer_s=0, txn=self.store)
-
     async def do(self, *operations):
         results = await asyncio.gather(*[self.change(self.session, op) for op in operations])
         assert not any(result.errno for result in results)

@@ -24,11 +24,17 @@ class Queue:
         self.now_s = 1000.0
         self.log_s = 1000.0  # the newest time in the log
 
-    def doomed(self, after):
+    def log_ns(self):
+        return int(self.log_s * 1e9)
+
+    def needed_ns(self):
+        return None
+
+    def to_delete(self, after):
         return iter([slice_ for slice_ in self.slices if slice_.slice > after])
 
     def deletes(self, delay_s=30.0):
-        return Deletes(self.doomed, lambda: self.now_s, lambda: int(self.log_s * 1e9), delay_s=delay_s)
+        return Deletes(self, lambda: self.now_s, delay_s=delay_s)
 
     def pass_time(self, deletes, seconds):
         """An entry a second, by a clock that is right."""
@@ -85,13 +91,8 @@ def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
 def test_slices_that_a_mirror_may_still_read_are_not_claimed():
     queue = Queue(doomed(1, at_s=900.0), doomed(2, at_s=950.0))
     needed_s = [900]
-    deletes = Deletes(
-        queue.doomed,
-        lambda: queue.now_s,
-        lambda: int(queue.log_s * 1e9),
-        delay_s=30.0,
-        needed_ns=lambda: needed_s[0] and int(needed_s[0] * 1e9),
-    )
+    queue.needed_ns = lambda: needed_s[0] and int(needed_s[0] * 1e9)
+    deletes = queue.deletes()
     queue.pass_time(deletes, 40)
     assert numbers(deletes.claim(7, 1, 10)) == [1]
     needed_s[0] = None

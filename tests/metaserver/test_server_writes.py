@@ -9,12 +9,13 @@ from collections.abc import Callable
 import pytest
 from instant_log import settle
 
+from keelfs.core import codec, keys, machine
 from keelfs.core import entry as ops
-from keelfs.core import machine
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
+from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
 
 OP = ops.CloseSession(1, False)
@@ -51,6 +52,11 @@ class Clock:
         return self.times.pop(0) if len(self.times) > 1 else self.times[0]
 
 
+def make(log, clock_ns, txn=None, **options):
+    limits = WriteLimits(**{name: options.pop(name) for name in WriteLimits._fields if name in options})
+    return Writes(log, MemoryStore() if txn is None else txn, clock_ns, limits=limits, **options)
+
+
 async def turn():
     for _ in range(3):
         await asyncio.sleep(0)
@@ -67,7 +73,7 @@ def seqs(hint):
 
 async def test_each_volume_has_entries_of_its_own_which_leave_together():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(5))
+    writes = make(log, Clock(5))
     for number, volume in enumerate((7, 8, 7, 7), 1):
         submit(writes, number, answers.append, volume)
     await turn()
@@ -86,8 +92,8 @@ async def test_each_volume_has_entries_of_its_own_which_leave_together():
 
 
 async def test_no_other_session_follows_a_late_one_in_its_entry():
-    writes = Writes(log := SlowLog(), Clock(5))
-    writes.is_late = {2}.__contains__
+    writes = make(log := SlowLog(), Clock(5), conditions=(conditions := WriteConditions()))
+    conditions.is_late = {2}.__contains__
     for number, session in enumerate((1, 2, 2, 1, 3), 1):
         writes.submit(Item(session, number, 0, ops.Reap((number,), 1)), None, lambda outcome: None, 7)
     await turn()
@@ -96,7 +102,7 @@ async def test_no_other_session_follows_a_late_one_in_its_entry():
 
 async def test_operations_that_arrive_while_an_entry_is_in_progress_form_the_next():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(5))
+    writes = make(log, Clock(5))
     for number in (1, 2):
         submit(writes, number, answers.append)
     await turn()
@@ -116,7 +122,7 @@ async def test_operations_that_arrive_while_an_entry_is_in_progress_form_the_nex
 
 async def test_the_hint_is_what_the_payload_decodes_to():
     log = SlowLog()
-    writes = Writes(log, Clock(77))
+    writes = make(log, Clock(77))
     submit(writes, 1)
     submit(writes, 2)
     await turn()
@@ -126,7 +132,7 @@ async def test_the_hint_is_what_the_payload_decodes_to():
 
 async def test_a_large_step_of_a_clone_has_an_entry_of_its_own():
     log = SlowLog()
-    writes = Writes(log, Clock(5), entry_bytes=3000)
+    writes = make(log, Clock(5), entry_bytes=3000)
     piece = ClonePiece(0, acl=bytes(1000), chunks=((0, bytes(2000)),))
     writes.submit(Item(1, 1, 0, ops.GrowClone(1, 1, 0, 1, 0, (piece,))), None, lambda _: None, 0)
     submit(writes, 2)
@@ -136,7 +142,7 @@ async def test_a_large_step_of_a_clone_has_an_entry_of_its_own():
 
 async def test_an_entry_has_the_steady_time_and_the_time_of_day():
     log = SlowLog()
-    writes = Writes(log, Clock(50, 60, 70), wall_ns=Clock(50, 200, 100))
+    writes = make(log, Clock(50, 60, 70), wall_ns=Clock(50, 200, 100))
     for number in (1, 2, 3):
         submit(writes, number)
         await turn()
@@ -147,7 +153,7 @@ async def test_an_entry_has_the_steady_time_and_the_time_of_day():
 
 async def test_an_entry_is_bounded_in_items():
     log = SlowLog()
-    writes = Writes(log, Clock(1), entry_items=3)
+    writes = make(log, Clock(1), entry_items=3)
     for number in range(1, 8):
         submit(writes, number)
     await turn()
@@ -159,7 +165,7 @@ async def test_an_entry_is_bounded_in_items():
 
 async def test_batches_of_a_dump_count_by_their_size():
     log = SlowLog()
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     batch = Item(0, 0, 0, ops.LoadNodes(1, 0, bytes(3 << 20), ()))
     for _ in range(3):
         writes.submit(batch, None, lambda outcome: None)
@@ -172,7 +178,7 @@ async def test_batches_of_a_dump_count_by_their_size():
 
 async def test_a_refusal_is_an_errno_and_the_next_entry_goes_on():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     submit(writes, 1, answers.append)
     await turn()
     log.fail(Refused(errno.ENOSPC, "disk full"))
@@ -187,7 +193,7 @@ async def test_a_refusal_is_an_errno_and_the_next_entry_goes_on():
 async def test_the_entry_after_a_refused_one_tells_the_switch_to_its_volume():
     """Otherwise a mirror of this volume alone misses the counters that other volumes have moved, and halts."""
     log = SlowLog()
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     for number, volume in enumerate((7, 8, 8, 8), 1):
         submit(writes, number, volume=volume)
         await turn()
@@ -201,7 +207,7 @@ async def test_the_entry_after_a_refused_one_tells_the_switch_to_its_volume():
 
 async def test_an_unknown_outcome_is_not_an_answer():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     submit(writes, 1, answers.append)
     await turn()
     log.fail(OutcomeUnknown("lost"))
@@ -216,7 +222,7 @@ async def test_an_unknown_outcome_is_not_an_answer():
 
 async def test_a_bug_in_an_answer_is_fatal_and_does_not_reach_the_log():
     log, answers, fatal = SlowLog(), [], []
-    writes = Writes(log, Clock(1), on_fatal=fatal.append, entries_in_progress=2)
+    writes = make(log, Clock(1), on_fatal=fatal.append, entries_in_progress=2)
     submit(writes, 1, lambda outcome: 1 // 0)
     await turn()
     submit(writes, 2, answers.append)
@@ -228,7 +234,7 @@ async def test_a_bug_in_an_answer_is_fatal_and_does_not_reach_the_log():
 
 async def test_entries_behind_a_switch_of_volume_repeat_it_until_it_is_logged():
     log = SlowLog()
-    writes = Writes(log, Clock(1), entries_in_progress=4)
+    writes = make(log, Clock(1), entries_in_progress=4)
     for number in (1, 2):
         submit(writes, number, volume=7)
         await turn()
@@ -243,7 +249,7 @@ async def test_entries_behind_a_switch_of_volume_repeat_it_until_it_is_logged():
 
 async def test_when_space_is_short_only_operations_that_need_it_are_refused():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     writes.set_space_short("full")
     cred = ops.ROOT
     writes.submit(Item(1, 1, 0, ops.MkDir(2, b"d", 0, 0, cred)), None, answers.append)
@@ -261,7 +267,7 @@ async def test_when_space_is_short_only_operations_that_need_it_are_refused():
 
 async def test_room_waits_for_the_queue_to_shrink():
     log = SlowLog()
-    writes = Writes(log, Clock(1), queue_items=2, entry_items=1)
+    writes = make(log, Clock(1), queue_items=2, entry_items=1)
     await writes.wait_for_capacity()
     for number in (1, 2, 3):
         submit(writes, number)
@@ -276,7 +282,7 @@ async def test_room_waits_for_the_queue_to_shrink():
 
 async def test_stop_answers_everything_that_was_taken():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1), entry_items=1)
+    writes = make(log, Clock(1), entry_items=1)
     submit(writes, 1, answers.append)
     submit(writes, 2, answers.append)
     await turn()
@@ -293,7 +299,7 @@ async def test_stop_answers_everything_that_was_taken():
 async def test_a_bug_in_making_an_entry_is_fatal_and_every_caller_is_told():
     log, answers, fatal = SlowLog(), [], []
     clock = Clock(1)
-    writes = Writes(log, clock, on_fatal=fatal.append)
+    writes = make(log, clock, on_fatal=fatal.append)
     submit(writes, 1, answers.append)
     await turn()
     submit(writes, 2, answers.append)
@@ -307,7 +313,7 @@ async def test_a_bug_in_making_an_entry_is_fatal_and_every_caller_is_told():
 
 async def test_the_end_of_a_leadership_fails_all_waiting_operations_and_proposes_nothing_more():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1), entry_items=1)
+    writes = make(log, Clock(1), entry_items=1)
     for number in (1, 2):
         submit(writes, number, answers.append)
     await turn()
@@ -327,7 +333,7 @@ async def test_the_end_of_a_leadership_fails_all_waiting_operations_and_proposes
 
 async def test_a_leadership_that_ends_before_its_first_entry_proposes_nothing():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1))
+    writes = make(log, Clock(1))
     submit(writes, 1, answers.append)
     writes.end(NotLeader(None))  # in the same turn of the loop
     await turn()
@@ -337,7 +343,7 @@ async def test_a_leadership_that_ends_before_its_first_entry_proposes_nothing():
 
 async def test_a_given_up_entry_stays_in_progress_and_the_next_waits_for_it():
     log, answers, clock = SlowLog(), [], [100.0]
-    writes = Writes(log, Clock(1), clock=lambda: clock[0])
+    writes = make(log, Clock(1), clock=lambda: clock[0])
     assert writes.stalled_s == 0
     submit(writes, 1, answers.append)
     await turn()
@@ -356,23 +362,19 @@ async def test_a_given_up_entry_stays_in_progress_and_the_next_waits_for_it():
     assert [getattr(a, "first", None) for a in answers] == [None, 2]
 
 
-class Memory:
-    """What the state remembers."""
-
-    def __init__(self):
-        self.results = {}
-
-    def __call__(self, session, seq):
-        return self.results.get((session, seq))
+def state_with_result(seq):
+    """A state in which this operation of session 1 has taken effect."""
+    store = MemoryStore()
+    store.put(keys.result(1, seq), codec.encode_result(Result(first=seq)))
+    return store
 
 
 MAKE = ops.MkDir(2, b"d", 0, 0, ops.ROOT)
 
 
 async def test_an_op_that_took_effect_before_is_not_refused_when_space_is_short():
-    log, answers, memory = SlowLog(), [], Memory()
-    memory.results[1, 7] = Result(first=7)
-    writes = Writes(log, Clock(1), kept_result=memory)
+    log, answers = SlowLog(), []
+    writes = make(log, Clock(1), state_with_result(7))
     writes.set_space_short("full")
     writes.submit(Item(1, 7, 0, MAKE), b"", answers.append)  # sent again: the state machine answers
     writes.submit(Item(1, 8, 0, MAKE), b"", answers.append)
@@ -384,7 +386,7 @@ async def test_an_op_that_took_effect_before_is_not_refused_when_space_is_short(
 
 async def test_an_op_that_may_still_take_effect_is_not_refused_when_space_is_short():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1), kept_result=Memory())
+    writes = make(log, Clock(1))
     writes.submit(Item(1, 7, 0, MAKE), b"", answers.append)
     await turn()
     writes.set_space_short("full")
@@ -397,9 +399,8 @@ async def test_an_op_that_may_still_take_effect_is_not_refused_when_space_is_sho
 
 
 async def test_a_refusal_of_the_log_does_not_hide_the_first_result():
-    log, answers, memory = SlowLog(), [], Memory()
-    memory.results[1, 7] = Result(first=7)
-    writes = Writes(log, Clock(1), kept_result=memory)
+    log, answers = SlowLog(), []
+    writes = make(log, Clock(1), state_with_result(7))
     for seq in (7, 8):
         writes.submit(Item(1, seq, 0, MAKE), b"", answers.append)
     await turn()
@@ -410,7 +411,7 @@ async def test_a_refusal_of_the_log_does_not_hide_the_first_result():
 
 async def test_a_refused_operation_gets_the_result_of_the_same_one_in_progress():
     log, answers = SlowLog(), []
-    writes = Writes(log, Clock(1), entries_in_progress=2)
+    writes = make(log, Clock(1), entries_in_progress=2)
     for _ in range(2):  # the stream broke, and the client sent it again
         writes.submit(Item(1, 7, 0, MAKE), b"", answers.append)
         await turn()
@@ -422,7 +423,7 @@ async def test_a_refused_operation_gets_the_result_of_the_same_one_in_progress()
 
 async def test_several_entries_are_in_progress_and_more_operations_wait_for_one_to_end():
     log = SlowLog()
-    writes = Writes(log, Clock(1), entries_in_progress=2)
+    writes = make(log, Clock(1), entries_in_progress=2)
     for number in range(1, 6):
         submit(writes, number)
         await turn()
@@ -434,7 +435,7 @@ async def test_several_entries_are_in_progress_and_more_operations_wait_for_one_
 
 async def test_while_a_thread_syncs_operations_gather_and_leave_when_it_has_ended():
     log = SlowLog()
-    writes = Writes(log, Clock(1), entries_in_progress=4)
+    writes = make(log, Clock(1), entries_in_progress=4)
     log.busy = True
     for number in (1, 2):
         submit(writes, number)
@@ -451,7 +452,7 @@ async def test_while_a_thread_syncs_operations_gather_and_leave_when_it_has_ende
 
 async def test_a_background_op_goes_first_in_the_next_entry():
     log = SlowLog()
-    writes = Writes(log, Clock(5), defer_s=3600)
+    writes = make(log, Clock(5), defer_s=3600)
     background = asyncio.create_task(writes.call(OP, can_wait=True))
     await turn()
     assert not log.proposed
@@ -465,7 +466,7 @@ async def test_a_background_op_goes_first_in_the_next_entry():
 
 async def test_a_background_op_goes_alone_when_no_entry_comes():
     log = SlowLog()
-    writes = Writes(log, Clock(5), defer_s=0)
+    writes = make(log, Clock(5), defer_s=0)
     background = asyncio.create_task(writes.call(OP, can_wait=True))
     await settle(lambda: log.proposed)
     assert [item.op for item in log.proposed[0][1].items] == [OP]
@@ -475,7 +476,7 @@ async def test_a_background_op_goes_alone_when_no_entry_comes():
 
 async def test_a_background_op_is_not_left_behind_when_the_server_stops():
     log = SlowLog()
-    writes = Writes(log, Clock(5), defer_s=3600)
+    writes = make(log, Clock(5), defer_s=3600)
     background = asyncio.create_task(writes.call(OP, can_wait=True))
     await turn()
     stopping = asyncio.create_task(writes.stop())
@@ -485,7 +486,7 @@ async def test_a_background_op_is_not_left_behind_when_the_server_stops():
 
 
 async def test_a_background_op_fails_when_the_node_leads_no_longer():
-    writes = Writes(SlowLog(), Clock(5), defer_s=3600)
+    writes = make(SlowLog(), Clock(5), defer_s=3600)
     background = asyncio.create_task(writes.call(OP, can_wait=True))
     await turn()
     writes.end(NotLeader(None))

@@ -303,8 +303,7 @@ async def _log(directory: Path, replay: Replay, changes: Sequence[ops.Op], done:
         replicator = LocalReplicator(directory, Applier(store))
         await replicator.start()
         try:
-            steady_ns, volume_of = partial(machine.last_time, store), partial(machine.volume_of, store)
-            writes = Writes(replicator, steady_ns, wall_ns=time.time_ns, volume_of=volume_of)
+            writes = Writes(replicator, store, partial(machine.last_time, store), wall_ns=time.time_ns)
             for op in changes:
                 if (result := await writes.call(op)).errno:
                     done.problems.append(f"a setting could not follow the restore: {result.detail}")

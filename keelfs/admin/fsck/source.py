@@ -212,8 +212,7 @@ class StoppedNode:
                 "repair the volume by its keel:// URL. If only this node is damaged, remove it from the cluster, and add it "
                 "again with an empty directory"
             )
-        steady_ns, volume_of = (lambda: machine.last_time(self._store)), functools.partial(machine.volume_of, self._store)
-        writes = Writes(self._replicator, steady_ns, wall_ns=time.time_ns, volume_of=volume_of)
+        writes = Writes(self._replicator, self._store, functools.partial(machine.last_time, self._store), wall_ns=time.time_ns)
         with explained(self._directory):
             result = self._runner.run(writes.call(op))
         if result.errno == errno.ESTALE:
