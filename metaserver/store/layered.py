@@ -109,6 +109,8 @@ class LayeredStore:
 
     def get(self, key: bytes) -> bytes | None:
         value = self._hot.changes.get(key, ABSENT)
+        if value is ABSENT:
+            value = self._reads.get(key, ABSENT)
         return self._below(key) if value is ABSENT else value
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
@@ -272,10 +274,8 @@ class LayeredStore:
         self._disk.close()
 
     def _below(self, key: bytes) -> bytes | None:
-        """The value below the hot layer."""
+        """Read a value below the hot layer, and cache it."""
         reads, frozen = self._reads, self._frozen
-        if key in reads:
-            return reads[key]
         value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._bottom.get(key)
         if value is None or len(value) <= _READ_BYTES_MAX:
             if len(reads) >= _READS_MAX:
