@@ -89,7 +89,7 @@ class ObjectRequests:
                 await places.enter_async_context(self._places.setdefault((budget, stream.volume, kind), new))
             if stream.ending is not None:
                 return pb.Response()
-            await stream.lane.share.turn(stream.lane.owner)
+            await stream.lane.share.turn(stream.lane.token)
             stream.lane.share.charge(_REQUEST_S)
             return await ANSWERS[kind](self, stream, getattr(wire.decode_request(raw), kind))
 
@@ -183,7 +183,7 @@ class ObjectRequests:
         if m.slice < settings.store_since(volume.settings_json):
             raise FsError(errno.EAGAIN, f"slice {m.slice} was leased before the volume moved to another store; copy again")
         objects, lane = self._objects_of(volume), stream.lane
-        check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.owner)
+        check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.token)
         await check.require_same(chunk, op)
         return pb.Response(data=b"" if guard is None else guard.proof(change))
 

@@ -41,12 +41,12 @@ class ReattachQueue:
 
     def add(self, stream: Stream, name: str) -> None:
         """The stream is cut off, and has a request for the leader."""
-        self._waiting.setdefault(name, FairQueue()).add(stream.lane.owner, stream)
+        self._waiting.setdefault(name, FairQueue()).add(stream.lane.token, stream)
         self.admit()
 
     def discard(self, stream: Stream, name: str) -> None:
         if (streams := self._waiting.get(name)) is not None:
-            streams.discard(stream.lane.owner, stream)
+            streams.discard(stream.lane.token, stream)
             if not streams:
                 del self._waiting[name]
 

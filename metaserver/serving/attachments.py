@@ -209,7 +209,7 @@ class Attachments:
         if is_exempt:
             self._resuming.add(attach.session)
         try:
-            await budget.share.turn(budget.owner)
+            await budget.share.turn(budget.token)
             budget.share.charge(ATTACH_S)
             return await self._attach(attach, caller, connected, grant, most)
         finally:
@@ -237,7 +237,7 @@ class Attachments:
         try:
             grant = self._permits.policy.mount_grant(caller, attach.volume, path)
             budget, volume = self._budgets.of(caller), self._volume(attach.volume)
-            await budget.share.turn(budget.owner)
+            await budget.share.turn(budget.token)
             budget.share.charge(ATTACH_S)
             if not attach.session and not attach.diagnostic:
                 await self._role.reach(volume, path)

@@ -136,12 +136,12 @@ class SessionStreams:
                 lane.finish(began_s)
             else:
                 if has_work:
-                    lane.put_off(partial(self._handle_later, session, stream, raw, began_s), size)
-                lane.received(began_s)
+                    lane.enqueue(partial(self._handle_later, session, stream, raw, began_s), size)
+                lane.charge_intake(began_s)
             if detach:
                 stream.detaching = True
                 if not is_passed_on:  # otherwise the owner of the session ends it
-                    lane.put_off(partial(self._supervision.detach, session, stream))
+                    lane.enqueue(partial(self._supervision.detach, session, stream))
         except Exception as error:
             self._fail(stream, error)
 

@@ -182,7 +182,7 @@ class Budgets:
     def _limit_watches(self, streams: list[Stream]) -> None:
         count = self.interest.count
         if sum(map(count, streams)) > WATCHES_MAX:
-            for own, part in excess([(one.lane.owner, one) for one in streams], count, WATCHES_MAX):
+            for own, part in excess([(one.lane.token, one) for one in streams], count, WATCHES_MAX):
                 for stream in largest(own, count, part):
                     stream.end(OVERWATCHED)
 

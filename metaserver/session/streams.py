@@ -35,7 +35,7 @@ class Budget:
 
     share: Share
     above: tuple[Budget, ...] = ()
-    owner: Owner = CERTIFICATE
+    token: Owner = CERTIFICATE
     is_admin: bool = False
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
     attaching: int = 0
@@ -92,7 +92,7 @@ class Stream(Outbox):
         self.budget: Final = budget
         self.guard: Final = guard
         self.barrier: Final = barrier
-        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.owner, throttle)
+        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
         self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy

@@ -1,8 +1,14 @@
 """Divides the leader's time and its write queue between identities, by deficit round robin.
 
-Each identity has a share, and each of its streams has a lane in that share. Work runs at once until the share has used a turn.
-Then it waits in its lane. Every iteration of the event loop pays off a part of each share's debt. An iteration without work
-takes microseconds, so an identity loses time only to others that have work. Within a share, tokens take turns (owners.py).
+    share      what one identity has of the leader: time, places in the write queue, memory
+    allowance  how much of these a share gets at a time
+    lane       the work of one stream, within its identity's share
+    token      whose lanes these are within the identity (limits/owners.py). Tokens take turns, and so do a token's lanes
+    turn       the time for which a share works without a break. The time that it has used is its debt
+    round      an iteration of the event loop, which pays off a part of each share's debt
+
+Work runs at once until the share's debt reaches a turn. Then it waits in its lane. A round without work takes microseconds, so
+an identity loses time only to others that have work.
 
     a lane waits because                        a round is scheduled by
     its share has used its turn                 the round before
@@ -11,7 +17,7 @@ takes microseconds, so an identity loses time only to others that have work. Wit
     its stream has too many answers pending     the stream, when it has sent some (`on_relief`)
     its next change waits for the disk          the end of the prefetch (`after`)
 
-A new frame runs between `begin` and `finish`, or else goes to `put_off`. Work that reaches the end of the turn gives its rest
+A new frame runs between `begin` and `finish`, or else goes to `enqueue`. Work that reaches the end of the turn gives its rest
 to `interrupt`. A request that waits for anything else counts from `suspend` to `resume` or `release`, and a change in the log
 from `begin_write` to `end_write`. Nothing else counts requests or their memory.
 
@@ -78,37 +84,39 @@ class Share:
         self.held_bytes = 0
         self.held_by: Final[dict[Owner, int]] = {}
         self.memory_bytes = 0
-        self.large: Final[dict[Lane, float]] = {}  # the lanes that count in `memory_bytes`, and since when
+        self.large_lanes: Final[dict[Lane, float]] = {}  # the lanes that count in `memory_bytes`, and since when
         self.is_due = False  # a round is scheduled, and new work waits for it
         # Lanes with work, the next one first. There may be thousands, so no turn goes through all of them.
         self.lanes: Final[FairQueue[Lane]] = FairQueue()
-        self.writers: Final[FairQueue[Lane]] = FairQueue()  # were next, but found no room in the write queue
+        self.write_blocked: Final[FairQueue[Lane]] = FairQueue()  # were next, but found the write queue full
         self.recalled: Final[FairQueue[Lane]] = FairQueue()  # are in one of the other two as well
-        self.served: Final = asyncio.Event()  # never stays set
+        self.turn_ended: Final = asyncio.Event()  # never stays set
         self._tasks: FairQueue[tuple[Owner, asyncio.Future[None]]] = FairQueue()
-        self._hurried: Owner | None = None  # whose recalled lane had the last turn
+        self._preferred: Owner | None = None  # whose recalled lane had the last turn
 
     @property
-    def waiting(self) -> bool:
+    def has_work(self) -> bool:
         """Whether a lane has work."""
-        return bool(self.lanes or self.writers)
+        return bool(self.lanes or self.write_blocked)
 
-    def forget(self, lane: Lane) -> None:
-        for queue in (self.lanes, self.writers, self.recalled):
-            queue.discard(lane.owner, lane)
+    def dequeue(self, lane: Lane) -> None:
+        """Take a lane out of the queues for a turn."""
+        for queue in (self.lanes, self.write_blocked, self.recalled):
+            queue.discard(lane.token, lane)
 
     def shed(self) -> None:
         """End streams of the tokens with the most memory, until a quarter is free. Those that are stuck go first, then the
         newest, so that a crowd of honest mounts makes progress."""
-        stuck_s, large = self.clock() - _STUCK_S, self.large
-        for lanes, part in excess([(one.owner, one) for one in large], lambda one: one.memory_bytes, MEMORY_MAX * 3 // 4):
+        stuck_s, large_lanes = self.clock() - _STUCK_S, self.large_lanes
+        for lanes, part in excess([(one.token, one) for one in large_lanes], lambda one: one.memory_bytes, MEMORY_MAX * 3 // 4):
             over = sum(one.memory_bytes for one in lanes) - part
-            for lane in sorted(lanes, key=lambda one: (large[one] > stuck_s, -large[one])):
+            for lane in sorted(lanes, key=lambda one: (large_lanes[one] > stuck_s, -large_lanes[one])):
                 if over > 0:
                     over -= lane.memory_bytes
                     lane.shed()
 
     def charge(self, seconds: float) -> None:
+        """Add to the debt."""
         self.debt_s += seconds
         if self.debt_s >= self.allowance.turn_s:
             self.wake()
@@ -119,11 +127,11 @@ class Share:
             self.is_due = True
             asyncio.get_running_loop().call_soon(self._round)
 
-    async def turn(self, owner: Owner = CERTIFICATE) -> None:
+    async def turn(self, token: Owner = CERTIFICATE) -> None:
         """Wait until a task may work for this identity. It must charge its time."""
         if self.is_due:
             future = asyncio.get_running_loop().create_future()
-            self._tasks.add(owner, (owner, future))
+            self._tasks.add(token, (token, future))
             await future
 
     async def paced(self, items: Iterable[_T]) -> AsyncIterator[_T]:
@@ -138,33 +146,33 @@ class Share:
             yield item
 
     def _round(self) -> None:
-        """Rounds go on until a turn finds no work."""
+        """Pay off debt, and give a turn if none is left. Rounds go on until a turn finds no work."""
         self.debt_s = max(self.debt_s - self.allowance.turn_s / ROUNDS, 0.0)
         if not self.debt_s:
-            self._serve()
+            self._give_turn()
         self.is_due = False
         if self.debt_s or self._tasks:
             self.wake()
 
-    def _serve(self) -> None:
-        """One turn."""
+    def _give_turn(self) -> None:
+        """Let one task and the next lanes work, until the turn is used up."""
         self.intake_s = 0.0
         if self._tasks:
-            owner, task = first = next(iter(self._tasks))
-            self._tasks.discard(owner, first)
+            token, task = first = next(iter(self._tasks))
+            self._tasks.discard(token, first)
             if not task.done():
                 task.set_result(None)
         while self.debt_s < self.allowance.turn_s and (lane := self._next_lane()) is not None:
-            self.forget(lane)
-            lane.serve()
-        self.served.set()
-        self.served.clear()
+            self.dequeue(lane)
+            lane.take_turn()
+        self.turn_ended.set()
+        self.turn_ended.clear()
 
     def _next_lane(self) -> Lane | None:
-        """A mount that must answer a recall goes first, but other tokens get every second turn."""
-        found, blocked, hurried = None, [], self._hurried
-        queues = [self.recalled, self.writers if self.writes < self.allowance.writes else (), self.lanes]
-        if hurried is not None and (self.lanes.has_other(hurried) or self.writers.has_other(hurried)):
+        """Choose a lane that is ready. One that must answer a recall goes first, but other tokens get every second turn."""
+        found, blocked, preferred = None, [], self._preferred
+        queues = [self.recalled, self.write_blocked if self.writes < self.allowance.writes else (), self.lanes]
+        if preferred is not None and (self.lanes.has_other(preferred) or self.write_blocked.has_other(preferred)):
             queues.append(queues.pop(0))
         for lane in chain(*queues):
             if lane.is_ready:
@@ -173,9 +181,9 @@ class Share:
             if lane.is_write_blocked:
                 blocked.append(lane)
         for lane in blocked:
-            self.lanes.discard(lane.owner, lane)
-            self.writers.add(lane.owner, lane)
-        self._hurried = found.owner if found is not None and found.stream.recalls else None
+            self.lanes.discard(lane.token, lane)
+            self.write_blocked.add(lane.token, lane)
+        self._preferred = found.token if found is not None and found.stream.recalls else None
         return found
 
 
@@ -196,10 +204,10 @@ class Lane:
         stream: Outbox,
         in_flight_max: int,
         on_error: Callable[[Exception], None],
-        owner: Owner = CERTIFICATE,
+        token: Owner = CERTIFICATE,
         throttle: Throttle | None = None,
     ) -> None:
-        self.owner: Final = owner
+        self.token: Final = token
         self.throttle: Final = throttle or Throttle()
         self.on_shed: Callable[[], None] = lambda: None  # the connection must free its buffers
         self.memory_bytes = 0  # what counts in its share's
@@ -215,10 +223,10 @@ class Lane:
         self._frames: deque[_Job] = deque()
         self._resumed: deque[_Job] = deque()  # requests that have waited for something else; they go first
         self._running: deque[_Job] | None = None  # the queue to which the running work belongs
-        stream.on_relief, stream.on_backlog = self._look, self._end_turn
+        stream.on_relief, stream.on_backlog = self._on_relief, self._end_turn
 
     def begin(self, now_s: float, size: int = 0) -> bool:
-        """Whether a new frame may be handled at once. If so, call `finish` afterwards; otherwise `put_off`."""
+        """Whether a new frame may be handled at once. If so, call `finish` afterwards; otherwise `enqueue`."""
         share = self.share
         if share.is_due or self._frames or self._resumed or (share.held_bytes > SHARE_BYTES_MAX and self._is_crowded):
             return False
@@ -227,34 +235,35 @@ class Lane:
         return True
 
     def finish(self, began_s: float) -> None:
+        """Charge the work that has run since `began_s`."""
         self._running = None
         share = self.share
         share.debt_s += share.clock() - began_s  # Share.charge, without the cost of a call
         if share.debt_s >= share.allowance.turn_s:
             share.wake()
 
-    def received(self, began_s: float) -> None:
+    def charge_intake(self, began_s: float) -> None:
         """Charge the decoding of a frame that was not handled at once."""
         spent_s = self.share.clock() - began_s
         self.share.intake_s += spent_s
         self.share.charge(spent_s)
         self.share.wake()
 
-    def put_off(self, work: Callable[[], object], size: int = 0) -> None:
+    def enqueue(self, work: Callable[[], object], size: int = 0) -> None:
         """Run `work` after all earlier frames."""
         self._frames.append(_Job(work, size))
         self.hold(size)
-        self._wait()
+        self._ask_for_turn()
 
     def interrupt(self, rest: Callable[[], None], *, writes: bool = False, after: asyncio.Future[None] | None = None) -> None:
-        """The running work continues with `rest` in a later turn. `writes`: it needs room in the write queue. It waits for
+        """The running work continues with `rest` in a later turn. `writes`: it needs a place in the write queue. It waits for
         `after`, and so does all work behind it."""
         assert self._running is not None
         self._running.appendleft(_Job(rest, self._running_bytes, writes, after))
         if after is not None:
-            after.add_done_callback(lambda _: self._look())
+            after.add_done_callback(lambda _: self._on_relief())
         self.hold(self._running_bytes)
-        self._wait()
+        self._ask_for_turn()
 
     def suspend(self, size: int = 0, count: int = 1) -> None:
         """Count requests that wait outside the lane, and their memory. Pass the same numbers to `resume` or `release`."""
@@ -283,7 +292,7 @@ class Lane:
             self.throttle.answered()
         share = self.share
         share.writes -= weight
-        if share.lanes or share.writers:
+        if share.lanes or share.write_blocked:
             share.wake()
 
     def resume(self, work: Callable[[], None], size: int = 0, count: int = 1) -> None:
@@ -295,7 +304,7 @@ class Lane:
         elif self.share.is_due or self._running is not None or self._resumed or self._is_backed_up:
             self._resumed.append(_Job(work, size))
             self._end_turn()
-            self._wait()
+            self._ask_for_turn()
         else:
             self._run(self._resumed, work, size)
 
@@ -304,8 +313,8 @@ class Lane:
         share = self.share
         self.held_bytes += size
         share.held_bytes += size
-        if held := share.held_by.pop(self.owner, 0) + size:
-            share.held_by[self.owner] = held
+        if held := share.held_by.pop(self.token, 0) + size:
+            share.held_by[self.token] = held
         self.buffer(self._buffered_bytes)
 
     def buffer(self, size: int) -> None:
@@ -315,9 +324,9 @@ class Lane:
         if not (grown := counted - self.memory_bytes):
             return
         if not counted:
-            del share.large[self]
+            del share.large_lanes[self]
         elif not self.memory_bytes:
-            share.large[self] = share.clock()
+            share.large_lanes[self] = share.clock()
         self.memory_bytes = counted
         share.memory_bytes += grown
         if grown > 0 and share.memory_bytes > MEMORY_MAX:
@@ -329,7 +338,7 @@ class Lane:
         self.hold(-sum(job.size for job in chain(self._frames, self._resumed)))
         self._frames.clear()
         self._resumed.clear()
-        self.share.forget(self)
+        self.share.dequeue(self)
         self.share.wake()  # for `wait_for_capacity`
         self.stream.drop_unsent()
         self.stream.end(OVERFULL)
@@ -345,7 +354,7 @@ class Lane:
     def _is_crowded(self) -> bool:
         """Whether too many requests of the share wait, and this token has at least an average part of them."""
         share = self.share
-        return SHARE_BYTES_MAX < share.held_bytes <= share.held_by.get(self.owner, 0) * len(share.held_by)
+        return SHARE_BYTES_MAX < share.held_bytes <= share.held_by.get(self.token, 0) * len(share.held_by)
 
     @property
     def is_full(self) -> bool:
@@ -356,26 +365,26 @@ class Lane:
 
     async def wait_for_capacity(self) -> None:
         while self.is_full and self.stream.ending is None:
-            await self.share.served.wait()
+            await self.share.turn_ended.wait()
 
     def _end_turn(self) -> None:
         self.ends_s = -math.inf
 
-    def _look(self) -> None:
-        """The stream has sent answers, or has ended."""
+    def _on_relief(self) -> None:
+        """Ask for a turn again, because what the lane has waited for may have happened."""
         if self._frames or self._resumed:
-            self._wait()
+            self._ask_for_turn()
 
     @property
     def may_write(self) -> bool:
-        """Whether the share has room for another change. A recalled mount gets more, because it must not miss its deadline."""
+        """Whether the share may queue another change. A recalled mount gets more, because it must not miss its deadline."""
         share = self.share
         if self.throttle.changes >= self.throttle.changes_max:
             self.throttle.is_waiting = True
             return False
         if share.writes < share.allowance.writes:
             return True
-        return self.stream.recalls > 0 and share.writes < RECALLED_WRITES and not share.writers.has_other(self.owner)
+        return self.stream.recalls > 0 and share.writes < RECALLED_WRITES and not share.write_blocked.has_other(self.token)
 
     @property
     def is_write_blocked(self) -> bool:
@@ -392,25 +401,25 @@ class Lane:
         in_flight_max = IN_FLIGHT_MIN if self._is_crowded else self._in_flight_max
         return queue is self._resumed or stream.in_flight < in_flight_max
 
-    def serve(self) -> None:
+    def take_turn(self) -> None:
         """Work until the share's turn is over."""
         share = self.share
         while self.is_ready and share.debt_s < share.allowance.turn_s:
             queue = self._resumed or self._frames
             self._run(queue, *queue.popleft()[:2])
         if self._frames or self._resumed:
-            self._wait()
+            self._ask_for_turn()
         else:
-            share.forget(self)
+            share.dequeue(self)
 
     @property
     def _is_backed_up(self) -> bool:
         return self.stream.backlog_bytes >= BACKLOG_PAUSE_BYTES
 
-    def _wait(self) -> None:
-        self.share.lanes.add(self.owner, self)
+    def _ask_for_turn(self) -> None:
+        self.share.lanes.add(self.token, self)
         if self.stream.recalls:
-            self.share.recalled.add(self.owner, self)
+            self.share.recalled.add(self.token, self)
         self.share.wake()
 
     def _run(self, queue: deque[_Job], work: Callable[[], object], size: int) -> None:

@@ -76,8 +76,8 @@ async def test_identities_get_equal_time_and_a_recalled_mount_goes_first() -> No
     lanes[7].stream.recalls = 1
     for lane in lanes:
         for _ in range(2 if lane.share is many else 100):
-            lane.put_off(partial(done.append, (lane, 0.01 if lane.share is many else 0.001)))
-    await until(lambda: not one.waiting)
+            lane.enqueue(partial(done.append, (lane, 0.01 if lane.share is many else 0.001)))
+    await until(lambda: not one.has_work)
     served = [lane for lane, _ in done if lane.share is many]
     assert 9 <= len(served) <= 13
     assert served[:4] == [lanes[7], lanes[7], lanes[0], lanes[1]]
@@ -98,8 +98,8 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
     assert site.server.leader_state.streams.busy(stream)
     lane = deliver(site, victim, [pb.Request(getattr=pb.GetAttr(ino=victim.root))]).lane
-    await until(lambda: not lane.share.waiting)
-    assert stream.lane.share.waiting
+    await until(lambda: not lane.share.has_work)
+    assert stream.lane.share.has_work
     await flooder.until(lambda: len(flooder.order) == len(flood))
     assert flooder.order == [f"r{one.id}" for one in flood]
     assert stream.lane.share.held_bytes == 0

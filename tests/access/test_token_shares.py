@@ -78,8 +78,8 @@ async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
     for owner in [greedy] * 50 + [beside, other]:
         lane = Lane(share, Outbox(), 1, pytest.fail, owner)
         for _ in range(10):
-            lane.put_off(partial(done.append, owner))
-    await until(lambda: not share.waiting, "all work")
+            lane.enqueue(partial(done.append, owner))
+    await until(lambda: not share.has_work, "all work")
     assert [done[:20].count(one) for one in (greedy, beside, other)] == [5, 5, 10]
 
 
@@ -89,8 +89,8 @@ async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
     lanes = [Lane(share, Outbox(), 1, pytest.fail, Owner(place, "node")) for place in (b"a", b"b")]
     lanes[0].stream.recalls = 1
     for lane in lanes * 10:
-        lane.put_off(partial(done.append, lane))
-    await until(lambda: not share.waiting, "all work")
+        lane.enqueue(partial(done.append, lane))
+    await until(lambda: not share.has_work, "all work")
     assert done[:10].count(lanes[1]) == 5
 
 
@@ -139,7 +139,7 @@ async def test_unfinished_frames_count_at_once_against_their_token(site: Site, m
     assert lanes[0].stream.ending is None
     assert sum(lane.stream.ending is OVERFULL for lane in lanes) >= 5
     await site.client("team").close_peers()
-    await until(lambda: not share.memory_bytes and not share.large, "the end of the connections")
+    await until(lambda: not share.memory_bytes and not share.large_lanes, "the end of the connections")
 
 
 async def test_unsent_answers_and_the_rest_of_a_frame_count_at_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -168,14 +168,14 @@ async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_ord
     *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes
     for lane in writers:
-        lane.put_off(partial(lane.interrupt, partial(done.append, lane), writes=True))
-    reader.put_off(partial(done.append, reader))
+        lane.enqueue(partial(lane.interrupt, partial(done.append, lane), writes=True))
+    reader.enqueue(partial(done.append, reader))
     await until(lambda: done == [reader] and not share.is_due)
-    assert (share.waiting, list(share.lanes)) == (True, [])
+    assert (share.has_work, list(share.lanes)) == (True, [])
     share.writes = 0
     share.wake()
     await until(lambda: done == [reader, *writers])
-    assert not share.waiting
+    assert not share.has_work
 
 
 async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) -> None:
