@@ -33,7 +33,7 @@ from keelfs.protos import meta_pb2
 
 
 class LeaderRole:
-    """Implements Role."""
+    """Implements ServingRole."""
 
     def __init__(
         self, tables: LeaderTables, writes: Writes, admission: Admission, barrier: Barrier | None, requests: Requests

@@ -48,7 +48,7 @@ from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.changes import Changes
+from keelfs.metaserver.serving.changes import LoggedChanges
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.queries import NoLeases
 from keelfs.metaserver.serving.requests import Requests
@@ -134,7 +134,7 @@ class LeaderState(ServingState, WriteConditions):
     def _leader_role(self) -> LeaderRole:
         tables, background, lessor, admission = self.tables, self.background, self.leasing.lessor, self.leasing.admission
         queries = self._queries(LeaderAuthority(tables, background, lessor), admission)
-        changes = Changes(
+        changes = LoggedChanges(
             queries,
             self.writes,
             self.leases,

@@ -31,7 +31,7 @@ from keelfs.protos import admin_pb2
 _CALL_S: Final = 5.0
 
 
-class Leader(Protocol):
+class MovingLeader(Protocol):
     """The part of LeaderState that moves use."""
 
     is_mirror: bool
@@ -46,7 +46,7 @@ class Leader(Protocol):
 class Moving:
     """`departures`: by volume. A mirror only follows its source's moves."""
 
-    def __init__(self, resources: ServerResources, serving: Leader, tasks: LeaderTasks, catalog: Catalog) -> None:
+    def __init__(self, resources: ServerResources, serving: MovingLeader, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
         self._serving = serving
         self._tasks = tasks

@@ -23,7 +23,7 @@ from keelfs.metaserver.serving.changes import RefusedChanges
 from keelfs.metaserver.serving.forwarder import Forwarder
 from keelfs.metaserver.serving.queries import Authority, Obstacles, Queries
 from keelfs.metaserver.serving.requests import Requests
-from keelfs.metaserver.serving.role import Role
+from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.serving.supervision import Supervision
@@ -73,7 +73,9 @@ class ServingState(SessionOwner):
             self._resources.on_damage,
         )
 
-    def _forwarder(self, forwarding: Forwarding, obstacles: Obstacles, barrier: Barrier | None, why_read_only: str) -> Role:
+    def _forwarder(
+        self, forwarding: Forwarding, obstacles: Obstacles, barrier: Barrier | None, why_read_only: str
+    ) -> ServingRole:
         """The role of a proxy or a mirror."""
         queries = self._queries(Authority(), obstacles)
         requests = Requests(self._resources, self.tables, self.supervision, queries, RefusedChanges(queries, why_read_only))

@@ -81,7 +81,7 @@ class ForwardedSession:
         settings_json: str = "",
     ) -> None:
         self.session: Final = session
-        self.barrier: Final = self._wait if strong else None
+        self.barrier: Final = self if strong else None
         self._settings_json = settings_json  # of the volume at the source
         self._ttl_s = ttl_s
         self._limited = limited
@@ -162,7 +162,7 @@ class ForwardedSession:
             self._sent_s = asyncio.get_running_loop().time()
             self._source.write(frame.SerializeToString())
 
-    def _wait(self, reached: Reached) -> None:
+    def wait(self, reached: Reached) -> None:
         """Call `reached` when the state here has everything that the source has now, or with an error if that is not known in
         time."""
         self._asking.append(reached)

@@ -12,7 +12,7 @@ import asyncio
 import itertools
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.errors import OutcomeUnknown, ReplicationError
@@ -21,6 +21,11 @@ from keelfs.raft.errors import OutcomeUnknown, ReplicationError
 Reached = Callable[[ReplicationError | None], None]
 
 ROUNDS_MAX: Final = 4
+
+
+class ReadBarrier(Protocol):
+    def wait(self, reached: Reached) -> None:
+        """Call `reached` once the state is current enough for a read."""
 
 
 class NoQuorum(OutcomeUnknown):

@@ -1,6 +1,8 @@
-"""The way of a client's request through the leader:
+"""The way of a client's request through a node:
 
 session_streams.py   takes the frames of all streams; attachments.py handles the first one
-requests.py          checks each request, and sends a change to the log
+role.py              decides what is executed here, and what is forwarded
+requests.py          has each request wait until nothing is in its way
+changes.py           checks a change, and sends it to the log
 queries.py           answers a read; QUERIES has a row for each kind
 """

@@ -28,7 +28,7 @@ from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import open_claims, recorded_paths
-from keelfs.metaserver.serving.role import Role
+from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session import session_limits
 from keelfs.metaserver.session.endings import FROZEN, Ending
@@ -65,7 +65,7 @@ class Attachment(NamedTuple):
 class Attachments:
     """For one leadership or proxy."""
 
-    def __init__(self, resources: ServerResources, tables: SessionTables, role: Role) -> None:
+    def __init__(self, resources: ServerResources, tables: SessionTables, role: ServingRole) -> None:
         self._resources = resources
         self._tables = tables
         self._role = role
@@ -111,7 +111,6 @@ class Attachments:
     ) -> Stream:
         """Make the stream, decide what its client may cache, and put `attached` into its frame."""
         resources, txn, (session, _, permit, forwarded) = self._resources, self._txn, accepted
-        barrier = None if self._role.barrier is None else self._role.barrier.wait
         throttle = self._budgets.throttle_of(permit.caller, session.id)
         stream = Stream(
             session.volume,
@@ -121,7 +120,7 @@ class Attachments:
             in_flight_max=resources.config.in_flight_max,
             on_error=on_error,
             guard=self._permits.guard(permit, session.id),
-            barrier=barrier if forwarded is None else forwarded.barrier or barrier,
+            barrier=(forwarded and forwarded.barrier) or self._role.barrier,
             wall_ns=resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
             position=resources.position if attach.relayed else None,
         )

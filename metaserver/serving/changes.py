@@ -1,7 +1,7 @@
 """Checks the changes that clients send, submits them to the write queue, and answers them when their entry is applied.
 
 A change takes effect exactly once, and its client learns that result however often it sends the change. So no check answers by
-itself: every refusal goes through `Changes.refuse`.
+itself: every refusal goes through `LoggedChanges.refuse`.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def _answer_in_snapshot(queries: Queries, session: LiveSession, op: Op) -> Resul
 
 @dataclass(frozen=True, slots=True)
 class RefusedChanges:
-    """Replaces Changes at a proxy or a mirror, for the sessions that only this node has. `why`: for the client."""
+    """Replaces LoggedChanges at a proxy or a mirror, for the sessions that only this node has. `why`: for the client."""
 
     queries: Queries
     why: str
@@ -109,7 +109,7 @@ class RefusedChanges:
 
 
 @dataclass(frozen=True, slots=True)
-class Changes:
+class LoggedChanges:
     """The changes of one leadership. `ending_of`: how a stream ends if the outcome of a change is unknown."""
 
     queries: Queries

@@ -20,7 +20,7 @@ from keelfs.protos import meta_pb2
 
 
 class Forwarder:
-    """Implements Role. `requests` executes what stays here."""
+    """Implements ServingRole. `requests` executes what stays here."""
 
     is_full = False  # it queues no changes
 

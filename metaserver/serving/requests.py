@@ -23,7 +23,7 @@ from keelfs.metaserver.access.guard import Forbidden
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.mirror.forwarded_session import SourceAway
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving.changes import Changes, RefusedChanges
+from keelfs.metaserver.serving.changes import LoggedChanges, RefusedChanges
 from keelfs.metaserver.serving.cold_requests import READS, ColdRequests
 from keelfs.metaserver.serving.queries import QUERIES, Queries
 from keelfs.metaserver.serving.session_tables import SessionTables
@@ -72,7 +72,7 @@ class Requests:
         tables: SessionTables,
         supervision: Supervision,
         queries: Queries,
-        changes: Changes | RefusedChanges,
+        changes: LoggedChanges | RefusedChanges,
     ) -> None:
         self._queries = queries
         self._obstacles = queries.obstacles
@@ -99,7 +99,7 @@ class Requests:
             stream.wake()
         if reads and stream.barrier is not None:
             stream.lane.suspend(_memory(reads), len(reads))
-            stream.barrier(partial(self._after_barrier, session, stream, reads))
+            stream.barrier.wait(partial(self._after_barrier, session, stream, reads))
 
     def _execute_each(self, session: LiveSession, stream: Stream, requests: list[bytes], passed: _Passed) -> list[bytes]:
         """Take each request as far as it can go. Returns the reads that need the barrier, which they share."""

@@ -20,7 +20,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
 
 
-class Role(Protocol):
+class ServingRole(Protocol):
     @property
     def barrier(self) -> Barrier | None:
         """What shows that the state here is current. None if it always is, or if shared leases show it."""

@@ -26,7 +26,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.attachments import Attachments
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.requests import WAITING_BYTES
-from keelfs.metaserver.serving.role import Role
+from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.serving.supervision import Supervision
 from keelfs.metaserver.session.endings import FAILED, FROZEN, GONE, Ending, broken
@@ -62,7 +62,7 @@ class SessionStreams:
         resources: ServerResources,
         tables: SessionTables,
         supervision: Supervision,
-        role: Role,
+        role: ServingRole,
         activity: LeaderActivity | None,
     ) -> None:
         self._clock = resources.clock

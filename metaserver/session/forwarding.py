@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from keelfs.metaserver.access.caller import Caller
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2
@@ -20,7 +20,7 @@ class Forwarded(Protocol):
     def session(self) -> LiveSession: ...
 
     @property
-    def barrier(self) -> Callable[[Reached], None] | None:
+    def barrier(self) -> ReadBarrier | None:
         """What its reads wait for, in place of this node's barrier."""
 
     def amend(self, attached: meta_pb2.Attached) -> None:

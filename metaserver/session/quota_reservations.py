@@ -61,7 +61,7 @@ class Pool:
     confirmed_s: float = -math.inf
 
 
-class Mounts(Protocol):
+class ReservingMounts(Protocol):
     """How reservations reach the clients."""
 
     def ask_to_return(self, session: int, pool: int) -> bool:
@@ -74,7 +74,7 @@ class Mounts(Protocol):
 class Reservations:
     """All quota reservations. One object per leadership (leader/leader_state.py)."""
 
-    def __init__(self, txn: ReadTxn, clock: Callable[[], float], clock_ns: Callable[[], int], mounts: Mounts) -> None:
+    def __init__(self, txn: ReadTxn, clock: Callable[[], float], clock_ns: Callable[[], int], mounts: ReservingMounts) -> None:
         self._txn = txn
         self._clock = clock
         self._clock_ns = clock_ns

@@ -15,7 +15,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, reserves
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
@@ -79,12 +79,12 @@ class Stream(Outbox):
         in_flight_max: int,
         on_error: Callable[[Stream, Exception], None],
         guard: Guard | None = None,
-        barrier: Callable[[Reached], None] | None = None,
+        barrier: ReadBarrier | None = None,
         wall_ns: Callable[[], int] | None = None,
         position: Callable[[], int] | None = None,
     ) -> None:
         """`on_error` gets the exceptions of the stream's work. `guard`: None if the grant allows everything in the volume.
-        `barrier` calls back when the state is current enough for a read; None if it always is. `position`: for a mirror's
+        `barrier`: None if the state is always current enough for a read. `position`: for a mirror's
         streams, the index of the changelog's newest record."""
         super().__init__(wall_ns, position)
         self.volume: Final = volume

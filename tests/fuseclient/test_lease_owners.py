@@ -20,7 +20,7 @@ from keelfs.core.entry import QUOTA_GROUP, QUOTA_USER, SetAttrValid
 from keelfs.core.space import quotas
 from keelfs.core.space.accounts import DEFAULT_ID
 from keelfs.metaserver.lease import headroom
-from keelfs.metaserver.serving.changes import Changes
+from keelfs.metaserver.serving.changes import LoggedChanges
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
 
@@ -150,13 +150,13 @@ async def test_owners_are_reserved_again_if_a_lease_overtakes_the_end_of_the_las
     both: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
-    one, answers, give = both.one, [], Changes._return_result
+    one, answers, give = both.one, [], LoggedChanges._return_result
     await one.mkdir("last")
     await one.write("last/f", who=ANN)
     await one.unlink("last/f")
     await one.sync()
     with monkeypatch.context() as patch:  # as if another mount were slow to acknowledge
-        patch.setattr(Changes, "_return_result", lambda *args: answers.append(args))
+        patch.setattr(LoggedChanges, "_return_result", lambda *args: answers.append(args))
         removing = asyncio.ensure_future(one.meta.change(pb.Request(rmdir={"parent": one.fs.root, "name": b"last"})))
         await until(lambda: answers)
     await one.mkdir("next")

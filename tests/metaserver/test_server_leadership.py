@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import weakref
 
@@ -15,6 +16,7 @@ from stream_peer import ino_of
 
 from keelfs.metaserver.port.health import CLIENTS
 from keelfs.metaserver.port.ports import ADMIN_SERVICE
+from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
 from tests.waiting import let_pass_async, until
@@ -35,6 +37,15 @@ async def again(harness, peer, **fields):
     back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret, **fields)
     back.seq = peer.seq
     return back
+
+
+async def test_a_read_that_waits_for_the_barrier_is_decoded_once_unless_it_is_long(tmp_path, monkeypatch):
+    async with cluster(tmp_path) as nodes:
+        peer, decoded, decode = await nodes["n1"].peer(), [], wire.decode_request
+        monkeypatch.setattr(wire, "decode_request", lambda raw: (decoded.append(raw), decode(raw))[1])
+        for name, times in ((b"short", 1), (b"long" * 63, 2)):
+            assert (await peer.lookup(name)).errno == errno.ENOENT
+            assert sum(name in raw for raw in decoded) == times
 
 
 # --- who is served --------------------------------------------------------------------------------------------------
