@@ -1,6 +1,6 @@
 """Tracks whether this node leads, and owns the current leadership and the node's proxy.
 
-The replicator calls `switch` on the event loop whenever the role changes. Each change is carried out at once, so that changes
+The replicator calls `switch` on the event loop whenever the role changes. Each change takes effect at once, so that changes
 in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
 and then serves.
 
@@ -15,7 +15,9 @@ import hmac
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
 from keelfs.core.cluster import claims, mirror, succession
 from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
@@ -62,7 +64,8 @@ class Leadership:
         self._on_change = on_change
         self._closed: Ending | None = STARTING
         self._past: list[ServingState] = []
-        self._asking: asyncio.Task[None] | None = None
+        self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
+        self._renewal = Alarm(lambda: self._change(leading=True))  # of the current leadership
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
         self.leader_state: LeaderState | None = None
         self.proxy_state: ProxyState | None = None
@@ -139,11 +142,11 @@ class Leadership:
 
     def switch(self, leading: bool) -> None:
         """Handle a change of role: `leading` says whether this node leads now."""
-        self._stop_asking()
+        self._asking.cancel()
         store = self._resources.store
         if leading and mirror.find(store) is None and succession.fence(store) is None and any(claims.all_claims(store)):
             self._change(leading=False)
-            self._asking = asyncio.create_task(self._ask_and_begin())
+            self._asking.start(self._ask_and_begin())
         else:
             self._change(leading=leading)
 
@@ -170,18 +173,11 @@ class Leadership:
                 return
             else:
                 break
-        self._asking = None
         self._change(leading=True)
-
-    def _stop_asking(self) -> None:
-        asking, self._asking = self._asking, None
-        if asking is not None:
-            asking.cancel()
 
     async def settled(self) -> None:
         """Return when this node serves, if it leads and nothing prevents it."""
-        if self._asking is not None:
-            await asyncio.wait([self._asking])
+        await self._asking.wait()
 
     def renew(self) -> None:
         """Begin a new leadership because the state was changed outside the current one (a repair, or a cluster that owns its
@@ -193,7 +189,7 @@ class Leadership:
     def close(self) -> None:
         """End every stream and accept no new ones: the server is stopping."""
         self._closed = STOPPING
-        self._stop_asking()
+        self._asking.cancel()
         self._end_proxy(STOPPING)
         if self.leader_state is not None:
             self._end(STOPPING, Stopped("the server is stopping"))
@@ -249,14 +245,12 @@ class Leadership:
     def _on_mirror_changed(self, _: Item, __: Result) -> None:
         """Begin a new leadership when a mirror becomes independent or changes its source. A short delay lets the answer to that
         request go out first."""
-        mirroring = self.leader_state
-        asyncio.get_running_loop().call_later(
-            _ANSWERED_S, lambda: self._change(leading=True) if self.leader_state is mirroring else None
-        )
+        self._renewal.set(_ANSWERED_S)
 
     def _end(self, ending: Ending, error: NotLeader | Stopped) -> None:
         leader_state, self.leader_state = self.leader_state, None
         assert leader_state is not None
+        self._renewal.cancel()
         self._subscribe()
         streams = len(leader_state.tables.streams)
         leader_state.step_down(ending, error)

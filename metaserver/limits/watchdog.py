@@ -33,7 +33,7 @@ class Stalled(BaseException):
 
 
 class Watchdog:
-    """Set `request` while one is carried out, only where `Stalled` is caught."""
+    """Set `request` while one is executed, only where `Stalled` is caught."""
 
     def __init__(self) -> None:
         self.request: meta_pb2.Request | None = None

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint
@@ -131,7 +132,8 @@ class _Downlink:
         self._clock = leader.resources.clock
         self._lease_ends_s = 0.0
         self._vouched: list[LiveSession] = []
-        self._silence = asyncio.get_running_loop().call_later(LEASE_S, self._close_if_silent)
+        self._silence = Alarm(self._close_if_silent)
+        self._silence.set(LEASE_S)
         self._channels: dict[int, _Channel] = {}
         self._watchers: dict[int, _Watcher] = {}  # by volume
         self._of_volumes: dict[int, _Watcher] = {}  # by volume: second ones, which watch all of it after a failover
@@ -148,12 +150,12 @@ class _Downlink:
     def _close_if_silent(self) -> None:
         """The proxy has given the link up by the end of its lease. After a power loss, TCP would need hours to notice."""
         if (left_s := self._lease_ends_s - self._clock()) > 0:
-            self._silence = asyncio.get_running_loop().call_later(left_s, self._close_if_silent)
+            self._silence.set(left_s)
         else:
             self._link.close()
 
     def closed(self) -> None:
-        self._silence.cancel()
+        self._silence.close()
         self._leader.links.discard(self._link)
         served = [*(one.session for one in self._channels.values()), *(one for one in self._vouched if one.is_vouched)]
         for session in filter(None, served):
