@@ -198,6 +198,7 @@ class LeaderState(ServingState, WriteConditions):
             self.volume_backups,
             each_entry=each_entry,
             on_costly=self.supervision.on_costly,
+            on_damage=self.archiver.on_damage,
             on_written=self.moving.written,
         )
 

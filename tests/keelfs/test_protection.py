@@ -24,11 +24,11 @@ def mirror(**fields: Any) -> KnownMirror:
 
 def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
     told = BackupStatus(**{"store": "s3://b", "since_s": NOW, "has_state": True} | status)
-    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], mirrors=mirrors, time_ns=NOW * 10**9)
+    reply = StatusReply(backup=told, backups=[VolumeBackup(volume="v")], time_ns=NOW * 10**9)
     backups = protection.of_status(reply)
     assert backups is not None
     view = look([admin_of("n1")], FakeCluster.of("n1", "n2", "n3", leader="n1").connect)
-    return replace(view, backups=backups, warnings=protection.warnings(backups))
+    return replace(view, backups=backups, mirrors=mirrors, warnings=protection.warnings(backups, mirrors))
 
 
 @pytest.mark.parametrize(
@@ -42,6 +42,13 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ((mirror(silent_ms=7200_000),), "the last 2 hours", "the mirror has been silent for 2 hours"),
         ((mirror(lag_ms=7200_000),), "the last 2 hours", "the mirror is 2 hours behind"),
         ((mirror(silent_ms=7200_000), mirror(lag_ms=5000)), "the last 5 s", ""),
+        ((mirror(lacks={"v": "lacks blocks"}),), "what the mirror lacks", "the mirror lacks blocks"),
+        ((mirror(lacks={"v": "lacks blocks"}), mirror(lag_ms=5000, lacks={"w": "lacks blocks"})), "the last 5 s", ""),
+        (
+            (mirror(heard=False, lag_ms=7200_000),),
+            "the last 2 hours",
+            "the mirror has not reported to this leader yet, and may be 2 hours behind",
+        ),
     ],
 )
 def test_what_is_lost_with_the_site(mirrors: tuple[KnownMirror, ...], lost: str, note: str) -> None:
@@ -58,7 +65,15 @@ def test_without_backups_only_a_mirror_keeps_anything() -> None:
 
 
 @pytest.mark.parametrize(
-    "status", [NO_BACKUPS, {"error": "no keys"}, {"lag_ms": 61_000}, {"rehearsal_error": "a gap"}, {"since_s": 1}]
+    "status",
+    [
+        NO_BACKUPS,
+        {"error": "no keys"},
+        {"lag_ms": 61_000},
+        {"rehearsal_error": "a gap"},
+        {"since_s": 1},
+        {"belong_in": "s3://own"},
+    ],
 )
 def test_a_volume_whose_backups_have_a_problem_is_never_green(status: dict[str, Any]) -> None:
     view = seen(**status)

@@ -7,9 +7,10 @@ continues where the last one was killed.
 Rules
  - Oldest slices first. Each block is verified before it is stored, and skipped when it is there.
  - When everything that was in use at some index of the source is there, the mirror is told that index.
- - Objects that the source's store lacks or has damaged cannot be copied. They are counted and delay nothing else. If the
-   metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A store that has nothing of the
-   volume, such as an empty mountpoint, is not the source's, and counts as failed.
+ - Objects that the source's store lacks or has damaged cannot be copied. They delay nothing else, but their volumes are
+   reported as incomplete. If the metadata no longer refer to the slice a moment later, it was removed, and is forgotten. A
+   store that has nothing of the volume, such as an empty mountpoint, is not the source's, and counts as failed.
+ - Each full scan checks the bucket's policies. While one of them would destroy objects, all volumes count as incomplete.
  - Garbage is removed as in `keelfs gc` (keelfs/objects/garbage.py), and only if it was garbage DELAY_S ago: readers may
    have seen it until then. After an error, it stays.
  - Each Raft group copies the data of its own volumes, to the same store. Only the first removes garbage, and asks all groups
@@ -22,31 +23,34 @@ from __future__ import annotations
 
 import heapq
 import os
+import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
 from functools import cache, partial
+from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
 from keelfs.admin.stores import census, mirror_store
-from keelfs.admin.stores.garbage import needed
+from keelfs.admin.stores.garbage import LeakedFile, needed
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.core.cluster import chosen
+from keelfs.core.cluster import chosen, claims
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Part
-from keelfs.objects import garbage, ownership, sharing
+from keelfs.objects import garbage, ownership, policies, sharing
 from keelfs.objects.block import BlockId
 from keelfs.objects.copying import Outcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
-from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError, StoreUrlError
+from keelfs.objects.object_store import ObjectStore, ObjectStoreError, StoreUrlError
 from keelfs.objects.stores import open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -117,6 +121,21 @@ class Copied(NamedTuple):
         return total
 
 
+class _Check(NamedTuple):
+    """The result of a full scan in the background. `lost_before`: the blocks that counted as lost when it began."""
+
+    lost_before: frozenset[str]
+    lost: dict[str, BlockOutcome]
+    hazard: str
+
+
+class _Use(NamedTuple):
+    """The slices that all Raft groups needed at one time."""
+
+    needed: garbage.Needed
+    at_s: float
+
+
 class Replacement(ClientError):
     """The mirror now has another store, or is no longer a mirror."""
 
@@ -157,9 +176,11 @@ class MirrorCopier:
         self._pending_bytes = 0
         self._told = changelog_pb2.CopyReport()
         self._told_s = 0.0
-        self._garbage: dict[str, float] = {}  # key -> time since which the object has been garbage
+        self._earlier: _Use | None = None  # at the last collection of garbage
         self.blocks = self.bytes = self.there = 0
         self._lost: dict[str, BlockOutcome] = {}
+        self._hazard = ""  # a policy of the mirror's bucket that destroys objects
+        self._checks: deque[_Check] = deque()  # from the thread of `look_again`
         self._opening = threading.Lock()
 
     @property
@@ -183,6 +204,7 @@ class MirrorCopier:
         for place in self._copied():  # after a promotion, volumes check these notes before they delete in this store
             for _, prefix in place.objects.prefixes():
                 self._insist(partial(self._share, place, prefix))
+        self._hazard = self._check_policies()
         self._position = first.position
         self._pending_bytes = 0
         self._report(first.index, first.now_ns)
@@ -224,6 +246,11 @@ class MirrorCopier:
         self._pending_bytes = pending_bytes
         self._copy(chosen)
         return Look(begin.position, index, now_ns, chosen[-1].number if len(chosen) < pending else 0)
+
+    def _check_policies(self) -> str:
+        """The first policy of the mirror's bucket that would destroy objects; empty if none is known."""
+        found = policies.check(self._store, prefixes=_sources(self._copied())) if self._store else []
+        return next((one.text for one in found if one.is_fatal), "")
 
     def _share(self, place: Place, prefix: str) -> None:
         _copy_notes(self._open(place.source), self._open(place.target), prefix)
@@ -375,7 +402,8 @@ class MirrorCopier:
             data_ns=now_ns,
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
-            trouble=self._trouble,
+            trouble=self._trouble or self._hazard,
+            incomplete=[claims.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
         )
         self._told_s = self._clock()
         if told != self._told:
@@ -403,16 +431,17 @@ class MirrorCopier:
         """Run a full scan and remove garbage. With large stores that takes long, so new slices are copied meanwhile."""
         with connect() as client:
             other = MirrorCopier(client, pace=self._pace, threads=1, clock=self._clock, sleep=self._sleep)
-            other._is_quiet, other._garbage = True, self._garbage
+            other._is_quiet, other._earlier = True, self._earlier
             try:
+                lost_before = frozenset(self._lost)
                 other.once()
-                self._lost = other._lost
+                self._checks.append(_Check(lost_before, other._lost, other._hazard))
                 if other._group == FIRST:
                     other.remove_garbage()
-            except (ClientError, ObjectStoreError) as error:
+            except (ClientError, ObjectStoreError, OSError) as error:
                 _log.warning("the check of the mirror's store failed; its garbage stays for now", why=str(error))
             finally:
-                self._garbage = other._garbage
+                self._earlier = other._earlier
                 other.close()
 
     def catch_up(self) -> bool:
@@ -423,12 +452,15 @@ class MirrorCopier:
         if reply.missed:
             return False
         came = {one for one in map(Slice, reply.slices, reply.sizes, reply.volumes) if self._place(one.volume) is not None}
-        before = set(self._lost)
+        while self._checks:  # a scan does not know the blocks that were lost after it began
+            check = self._checks.popleft()
+            self._lost = {key: fate for key, fate in self._lost.items() if key not in check.lost_before} | check.lost
+            self._hazard = check.hazard
+        before = len(self._lost)
         self._pending_bytes = sum([one.size for one in came])
         self._copy(sorted(came))
-        for key in self._lost.keys() - before:
-            if self._lost[key].outcome is Outcome.MISSING:  # probably removed meanwhile; the next full scan will show it
-                del self._lost[key]
+        if len(self._lost) > before:
+            self._forget_removed()
         self._position = reply.position
         if reply.source_index:
             self._report(reply.source_index, reply.source_ns)
@@ -437,27 +469,32 @@ class MirrorCopier:
     # --- garbage ---
 
     def remove_garbage(self) -> int:
-        """Remove the objects that no Raft group needs, and return their number. Raises ClientError, ObjectStoreError."""
+        """Remove the objects that no Raft group needs, now or at an earlier call, and return their number. Their names are kept
+        in a temporary file meanwhile. Raises ClientError, ObjectStoreError, OSError."""
         own = self._open(self._store)
         noted = mirror_store.prefixes(own)  # first, so that the volumes below include all that have these prefixes
         first, volumes = _needed_by_all(self._client)
+        latest = _Use(first, self._clock())
+        earlier = self._earlier = self._earlier or latest
+        if (age_s := latest.at_s - earlier.at_s) < DELAY_S:
+            return 0
+        before_s = time.time() - age_s - YOUNG_S
         places = list(filter(None, map(self._place_of, volumes)))
         destroyed = {prefix: noted[prefix] for prefix in noted.keys() - _sources(places).keys()}
-        leaked: dict[str, list[ObjectInfo]] = {}
-        for prefix, source in [*[(place.objects.prefix, place.source) for place in places], *destroyed.items()]:
-            try:
-                _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
-            except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
-                _log.warning("garbage stays in the mirror's store, because the source's fails", prefix=prefix, why=str(error))
-            else:
-                leaked[prefix] = list(garbage.find(own, prefix, lambda: first, YOUNG_S).leaked)
-        now_s = self._clock()
-        self._garbage = {info.key: self._garbage.get(info.key, now_s) for found in leaked.values() for info in found}
-        again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
         removed = 0
-        for prefix, found in leaked.items():
-            if due := [info for info in found if self._garbage[info.key] <= now_s - DELAY_S]:
-                removed += max([gone.objects for gone in garbage.remove(own, prefix, due, again)], default=0)
+        with tempfile.TemporaryFile("w+") as file:
+            leaked = LeakedFile(file)
+            for prefix, source in ({place.objects.prefix: place.source for place in places} | destroyed).items():
+                try:
+                    _copy_notes(self._open(source), own, prefix)  # they may say that another volume needs the objects
+                except ObjectStoreError as error:  # the store of a destroyed volume may be gone for good
+                    _log.warning("garbage stays in the mirror's store: the source's fails", prefix=prefix, why=str(error))
+                else:
+                    garbage.added_up(garbage.survey(own, prefix, earlier.needed, before_s, garbage.Keys()), leaked)
+            again = cache(lambda: _needed_by_all(self._client)[0])  # after all listings
+            for prefix, due in groupby(leaked, lambda info: info.key.partition("/")[0]):
+                removed += max((gone.objects for gone in garbage.remove(own, prefix, due, again)), default=0)
+        self._earlier = latest
         if removed:
             _log.info("garbage was removed from the mirror's store", objects=removed)
         return removed
