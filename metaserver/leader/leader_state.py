@@ -7,7 +7,7 @@
     archiver     the copy of the state in the store of the backups        backup/archiver.py
     background   orphans, the trash, clones, deletes                      background_work.py
 
-The leader of a mirror has them too, for the admin services. Its mounts reach none of them: their role is a Forwarder.
+The leader of a mirror has them too, for the admin services. Its mounts get no leases, and their role is a Forwarder.
 
 The leader keeps all of it in memory and builds it from the state when it is elected. As after a restart, clients have a full
 time-to-live to reconnect and report their open files; no orphans are reaped before that.
@@ -50,7 +50,6 @@ from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Write
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.changes import LoggedChanges
 from keelfs.metaserver.serving.leader_activity import LeaderActivity
-from keelfs.metaserver.serving.queries import NoLeases
 from keelfs.metaserver.serving.requests import Requests
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import Ending
@@ -100,7 +99,7 @@ class LeaderState(ServingState, WriteConditions):
             else None
         )
         if source is not None and (forwarding := self.mirroring.forwarded_sessions) is not None:
-            role = self._forwarder(forwarding, NoLeases(), self.barrier, _why_read_only(source))
+            role = self._forwarder(forwarding, self.leasing.admission, self.barrier, _why_read_only(source))
         else:
             role = self._leader_role()
         self.streams = SessionStreams(resources, tables, self.supervision, role, self.activity if self.activity.is_on else None)

@@ -63,21 +63,6 @@ class Obstacles(Protocol):
         """Those entries of a listing whose attributes it must omit."""
 
 
-class NoLeases:
-    """The obstacles at a mirror: there are none, because its mounts hold no leases."""
-
-    def concerns(self, stream: Stream) -> bool:
-        return False
-
-    def defers(
-        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
-    ) -> bool:
-        return False
-
-    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
-        return frozenset()
-
-
 class Authority:
     """The part of the queries that takes a node which logs changes (leader/leader_role.py). These are the answers of any
     other node: it removes nothing, and grants nothing."""
