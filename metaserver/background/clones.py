@@ -120,13 +120,20 @@ class Clones:
 
     def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
         """Carry out a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
-        before = self._under_way.get((item.session, item.seq))
-        if before is not None and not before.answered:
-            before.waiting.append(done)
+        if self.join(item.session, item.seq, done):
             return
+        before = self._under_way.get((item.session, item.seq))
         clone = _Clone(item, request, volume, done, turns)
         self._under_way[clone.key] = clone
         clone.task = asyncio.create_task(self._guarded(clone, before), name="clone")
+
+    def join(self, session: int, seq: int, done: Done) -> bool:
+        """See Writes.join."""
+        clone = self._under_way.get((session, seq))
+        if clone is None or clone.answered:
+            return False
+        clone.waiting.append(done)
+        return True
 
     def is_running(self, session: int, seq: int) -> bool:
         return (session, seq) in self._under_way

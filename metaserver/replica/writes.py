@@ -26,7 +26,7 @@ import errno
 import itertools
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -120,6 +120,26 @@ def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tu
 
 def _ignore(_: Result | ReplicationError) -> None:
     """For an operation whose owner was already told that the outcome is unknown."""
+
+
+class _Several(list[Done]):
+    """The callbacks of all copies of one operation."""
+
+    def __call__(self, outcome: Result | ReplicationError) -> None:
+        for done in self:
+            done(outcome)
+
+
+def _join(batches: Iterable[MutableSequence[_Waiting]], session: int, seq: int, done: Done) -> bool:
+    """Have `done` called with the outcome of this operation. False if it is in none of the batches."""
+    for batch in batches if session and seq else ():
+        for at, one in enumerate(batch):
+            if one.item.seq == seq and one.item.session == session:
+                several = one.done if isinstance(one.done, _Several) else _Several([one.done])
+                several.append(done)
+                batch[at] = one._replace(done=several)
+                return True
+    return False
 
 
 class WriteLimits(NamedTuple):
@@ -305,6 +325,10 @@ class Writes:
             one.item.seq == seq and one.item.session == session for one in chain(*self._in_progress.values(), self._queue)
         )
 
+    def join(self, session: int, seq: int, done: Done) -> bool:
+        """Have `done` called with the outcome of an operation that was submitted. False if it is not waiting for one."""
+        return _join([*self._in_progress.values(), self._queue], session, seq, done)
+
     # --- the end ---
 
     async def stop(self) -> None:
@@ -485,20 +509,5 @@ class Writes:
             kept = machine.find_result(self._txn, item.session, item.seq) if item.session and item.seq else None
             if kept is not None:
                 waiting.done(kept)
-            elif not self._join_first(waiting):
+            elif not _join(self._in_progress.values(), item.session, item.seq, waiting.done):
                 waiting.done(Result(errno=refused.errno, detail=refused.reason))
-
-    def _join_first(self, waiting: _Waiting) -> bool:
-        """Answer an operation together with the same one in an entry in progress, if there is one."""
-        session, seq = waiting.item.session, waiting.item.seq
-        for batch in self._in_progress.values() if session and seq else ():
-            for at, one in enumerate(batch):
-                if (one.item.session, one.item.seq) == (session, seq):
-                    batch[at] = one._replace(done=partial(_tell_both, one.done, waiting.done))
-                    return True
-        return False
-
-
-def _tell_both(first: Done, second: Done, outcome: Result | ReplicationError) -> None:
-    first(outcome)
-    second(outcome)

@@ -1,7 +1,8 @@
 """Checks the changes that clients send, submits them to the write queue, and answers them when their entry is applied.
 
-A change takes effect exactly once, and its client learns that result however often it sends the change. So no check answers by
-itself: every refusal goes through `LoggedChanges.refuse`.
+A change takes effect exactly once, and its client learns that result however often it sends the change. So a check refuses only
+a first copy. A later copy that exceeds a limit is logged all the same, so that the observers see it. One that the guard refuses
+is never logged: `LoggedChanges.refuse` finds the result of the first.
 """
 
 from __future__ import annotations
@@ -103,8 +104,8 @@ class RefusedChanges:
         except FsError as error:
             _encode(stream, request, error)
 
-    def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, answer: FsError) -> bool:
-        _encode(stream, request, answer)
+    def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
+        _encode(stream, request, error)
         return True
 
 
@@ -142,33 +143,44 @@ class LoggedChanges:
         item = Item(session.id, seq, acked_seq, op, request.at_ns, "", request.after, request.late)
         try:
             answer = self._check(session, stream, request, kind, item)
-            is_answered = answer is not None and self.refuse(session, stream, request, answer, may_be_logged=True)
+            if answer is not None and not self.writes.is_again(session.id, seq):
+                _encode(stream, request, answer)
+                return
         except FsError as error:  # kept in a variable, it would form a cycle with this frame, and keep the request in memory
-            is_answered = self.refuse(session, stream, request, error, may_be_logged=True)
-        if not is_answered:
-            self._submit(session, stream, request, kind, raw, item)
+            if not self.writes.is_again(session.id, seq):
+                _encode(stream, request, error)
+                return
+        self._submit(session, stream, request, kind, raw, item)
 
-    def refuse(
-        self,
-        session: LiveSession,
-        stream: Stream,
-        request: meta_pb2.Request,
-        answer: Result | FsError,
-        *,
-        may_be_logged: bool = False,
-    ) -> bool:
-        """Answer a change without logging it. Returns False if it was sent before: then it must get its first result, because
-        its own effect may be what a check has objected to. If it `may_be_logged`, the caller submits it for that, so that
-        the observers see it too. Otherwise it gets the result here."""
-        if may_be_logged:
-            if self.writes.is_again(session.id, request.seq):
-                return False
-        elif (first := machine.find_result(self.queries.txn, session.id, request.seq)) is not None:
-            self.admission.end(session.id, request.seq)
+    def refuse(self, session: LiveSession, stream: Stream, request: meta_pb2.Request, error: FsError) -> bool:
+        """Answer a change that must not be logged. False if it was sent before: then it gets the result of its first copy."""
+        seq, done = request.seq, partial(self._answer_copy, stream, request.id, request.seq)
+        if (first := machine.find_result(self.queries.txn, session.id, seq)) is not None:
+            self.admission.end(session.id, seq)
             _encode(stream, request, first)
-            return False
-        _encode(stream, request, answer)
-        return True
+        elif self.clones.join(session.id, seq, done) or self.writes.join(session.id, seq, done):
+            stream.lane.begin_write(1)
+        else:
+            _encode(stream, request, error)
+            return True
+        return False
+
+    def _answer_copy(self, stream: Stream, request_id: int, seq: int, outcome: Result | ReplicationError) -> None:
+        """Answer a refused change with the outcome of its first copy, as soon as no other mount shows the old state."""
+        stream.lane.end_write(1)
+        if not isinstance(outcome, Result):
+            stream.end(self.ending_of(outcome))
+            return
+
+        def acknowledged() -> None:
+            stream.lane.release()
+            wire.encode_result(stream.frame, request_id, outcome)
+            stream.wake()
+
+        self.admission.end(stream.session, seq, outcome)
+        if stream.ending is None:
+            stream.lane.suspend()
+            self.acknowledgements.answer(stream.session, seq, acknowledged)
 
     def _check(
         self, session: LiveSession, stream: Stream, request: meta_pb2.Request, kind: str, item: Item

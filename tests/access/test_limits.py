@@ -18,6 +18,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from keelfs.core import invariants
 from keelfs.core.lock.locks import F_WRLCK
 from keelfs.metaserver.port.listener import PortLimits
+from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.serving import attachments
 from keelfs.metaserver.serving.changes import RESULTS_MAX
 from keelfs.metaserver.session import budgets, lock_counts, open_files, sessions, turns
@@ -103,6 +104,35 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     await flooder.until(lambda: len(flooder.order) == len(flood))
     assert flooder.order == [f"r{one.id}" for one in flood]
     assert stream.lane.share.held_bytes == 0
+
+
+@pytest.mark.parametrize("first_is", ["queued", "a clone", "given up"])
+async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(site: Site, first_is: str) -> None:
+    """The mount got the refusal, although the change took effect."""
+    admin = await site.admin.peer()
+    home = ino_of(await admin.change(mkdir=pb.MkDir(parent=admin.root, name=b"home", mode=0o777)))
+    source = ino_of(await admin.create(b"source", home))
+    await site.grant("eve", path=b"home")
+    eve, state = await site.client("eve").peer(subdir=b"home"), site.server.leader_state
+    change = {"clone": {"ino": source, "cred": {"enforce": True}}} if first_is == "a clone" else {"mkdir": {"mode": 0o755}}
+    [fields] = change.values()
+    fields.update(parent=home, name=b"new")
+    first = pb.Request(id=1, seq=1, **change)
+    fields["parent"] = admin.root  # outside the grant
+    share = live(site, eve).stream.lane.share
+    await until(lambda: not share.is_due)
+    share.clock = lambda: live(site, eve).heard_s  # one turn is enough for the frame
+    stream = deliver(site, eve, [first, *(pb.Request(id=number, seq=1, **change) for number in (2, 3))])
+    assert (stream.in_flight, list(stream.frame.responses)) == (3, [])
+    if first_is == "given up":
+        state.writes.give_up(NoQuorum("no majority"))
+        assert (await eve.ending())[1] == "no-quorum"
+    else:
+        await eve.until(lambda: len(eve.order) == 3)
+        made = ino_of(await admin.lookup(b"new", home))
+        assert [ino_of(one) for one in eve._answers.values()] == [made] * 3  # noqa: SLF001
+    assert (await admin.lookup(b"new")).errno == errno.ENOENT
+    assert (stream.in_flight, share.writes) == (0, 0)
 
 
 async def test_a_frame_fills_neither_the_write_queue_nor_the_memory(site: Site) -> None:
