@@ -62,9 +62,8 @@ class ObjectRequests:
         if self._under_way[stream.session] >= REQUESTS_MAX:
             raise FsError(errno.EAGAIN, f"the session has {REQUESTS_MAX} requests for objects under way")
         self._under_way[stream.session] += 1
-        stream.in_flight += 1
         raw = request.SerializeToString()  # it waits encoded
-        stream.lane.hold(_TASK_BYTES + len(raw))
+        stream.lane.suspend(_TASK_BYTES + len(raw))
         self._tasks.start(self._answer(stream, request.id, request.WhichOneof("op") or "", raw, damaged))
 
     def end(self) -> None:
@@ -90,7 +89,7 @@ class ObjectRequests:
                 await places.enter_async_context(self._places.setdefault((budget, stream.volume, kind), new))
             if stream.ending is not None:
                 return pb.Response()
-            await stream.lane.share.turn(stream.lane.owner)
+            await stream.lane.share.turn(stream.lane.token)
             stream.lane.share.charge(_REQUEST_S)
             return await ANSWERS[kind](self, stream, getattr(wire.decode_request(raw), kind))
 
@@ -111,11 +110,10 @@ class ObjectRequests:
             stream.end(broken(str(error)))
         except Exception as error:
             self._resources.on_fatal(error)
-        stream.lane.resume(lambda: None, _TASK_BYTES + len(raw))
+        stream.lane.release(_TASK_BYTES + len(raw))
         self._under_way[stream.session] -= 1
         if not self._under_way[stream.session]:
             del self._under_way[stream.session]
-        stream.in_flight -= 1
         stream.wake()
 
     async def probe_store(self, stream: Stream, m: pb.ProbeStore) -> pb.Response:
@@ -185,7 +183,7 @@ class ObjectRequests:
         if m.slice < settings.store_since(volume.settings_json):
             raise FsError(errno.EAGAIN, f"slice {m.slice} was leased before the volume moved to another store; copy again")
         objects, lane = self._objects_of(volume), stream.lane
-        check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.owner)
+        check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.token)
         await check.require_same(chunk, op)
         return pb.Response(data=b"" if guard is None else guard.proof(change))
 

@@ -77,7 +77,7 @@ class ForwardedSession:
         settings_json: str = "",
     ) -> None:
         self.session: Final = session
-        self.barrier: Final = self._wait if strong else None
+        self.barrier: Final = self if strong else None
         self._settings_json = settings_json  # of the volume at the source
         self._ttl_s = ttl_s
         self._limited = limited
@@ -149,7 +149,7 @@ class ForwardedSession:
             return here
         if there.requests or frame.released or frame.detach:
             if self._stream is not None:
-                self._stream.in_flight += expected
+                self._stream.lane.suspend(count=expected)
             self._send(there)
         return here
 
@@ -158,7 +158,7 @@ class ForwardedSession:
             self._sent_s = asyncio.get_running_loop().time()
             self._source.write(frame.SerializeToString())
 
-    def _wait(self, reached: Reached) -> None:
+    def wait(self, reached: Reached) -> None:
         """Call `reached` when the state here has everything that the source has now, or with an error if that is not known in
         time."""
         self._asking.append(reached)
@@ -224,7 +224,7 @@ class ForwardedSession:
         stream.frame.now_ns = frame.now_ns
         for response in frame.responses:
             if response.id < _OWN_ID:
-                stream.in_flight -= 1
+                stream.lane.release()
                 stream.frame.responses.append(response)
                 stream.account(response.ByteSize())
             elif response.id in self._asked:

@@ -15,7 +15,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, reserves
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.replica.read_barrier import Reached
+from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER
 from keelfs.metaserver.session.outbox import Outbox
 from keelfs.metaserver.session.turns import Lane, Share
@@ -35,7 +35,7 @@ class Budget:
 
     share: Share
     above: tuple[Budget, ...] = ()
-    owner: Owner = CERTIFICATE
+    token: Owner = CERTIFICATE
     is_admin: bool = False
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
     attaching: int = 0
@@ -79,12 +79,12 @@ class Stream(Outbox):
         in_flight_max: int,
         on_error: Callable[[Stream, Exception], None],
         guard: Guard | None = None,
-        barrier: Callable[[Reached], None] | None = None,
+        barrier: ReadBarrier | None = None,
         wall_ns: Callable[[], int] | None = None,
         position: Callable[[], int] | None = None,
     ) -> None:
         """`on_error` gets the exceptions of the stream's work. `guard`: None if the grant allows everything in the volume.
-        `barrier` calls back when the state is current enough for a read; None if it always is. `position`: for a mirror's
+        `barrier`: None if the state is always current enough for a read. `position`: for a mirror's
         streams, the index of the changelog's newest record."""
         super().__init__(wall_ns, position)
         self.volume: Final = volume
@@ -92,7 +92,7 @@ class Stream(Outbox):
         self.budget: Final = budget
         self.guard: Final = guard
         self.barrier: Final = barrier
-        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.owner, throttle)
+        self.lane: Final = Lane(budget.share, self, in_flight_max, partial(on_error, self), budget.token, throttle)
         self.slot = 0  # identifies the stream in the table of watches (cache_interest.py)
         self.bit = 0  # 1 << slot
         self.watcher: Stream | None = None  # stands for it in that table, if it comes through a proxy

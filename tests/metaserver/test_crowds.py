@@ -9,6 +9,7 @@ import stat
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from keelfs.core import reads
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port import client_port, descriptors, listener
 from keelfs.metaserver.port.listener import PortLimits
-from keelfs.metaserver.serving import attachments, listing_pages, session_streams
+from keelfs.metaserver.serving import attachments, listing_pages, supervision
 from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -167,14 +168,14 @@ async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_ord
     *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes
     for lane in writers:
-        lane.put_off(partial(lane.interrupt, partial(done.append, lane), writes=True))
-    reader.put_off(partial(done.append, reader))
+        lane.enqueue(partial(lane.interrupt, partial(done.append, lane), writes=True))
+    reader.enqueue(partial(done.append, reader))
     await until(lambda: done == [reader] and not share.is_due)
-    assert (share.waiting, list(share.lanes)) == (True, [])
+    assert (share.has_work, list(share.lanes)) == (True, [])
     share.writes = 0
     share.wake()
     await until(lambda: done == [reader, *writers])
-    assert not share.waiting
+    assert not share.has_work
 
 
 async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) -> None:
@@ -192,8 +193,8 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
 
 
 async def test_sessions_that_take_turns_are_all_reviewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_streams, "REVIEWS_PER_TURN", 2)
-    monkeypatch.setattr(session_streams, "REVIEW_S", 0.01)
+    monkeypatch.setattr(supervision, "REVIEWS_PER_TURN", 2)
+    monkeypatch.setattr(supervision, "REVIEW_S", 0.01)
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         admin = await site.admin.peer()
@@ -238,7 +239,7 @@ async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
         scans.append(after)
         return (reads.Doomed._make([at] + [1] * (len(reads.Doomed._fields) - 1)) for at in range(1, 1000))
 
-    deletes = Deletes(doomed, lambda: now[0], lambda: 1, delay_s=30)
+    deletes = Deletes(SimpleNamespace(to_delete=doomed, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30)
     assert (any(deletes.claim(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
     now[0] = 31
     assert deletes.claim(1, 1, 0)
