@@ -190,8 +190,10 @@ class Archiver:
         failures = self._failures
         self._tell()
         await self._until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
+        if not self.owns_data():
+            raise FsError(errno.EROFS, "this cluster is a mirror, or was replaced by one; ask the cluster that owns the data")
         if not self.is_on:
-            raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}, at a mirror's source")
+            raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}")
         if self._archived < wanted or self.timeline is None:
             raise FsError(errno.EIO, f"the backups are not current: {self._log_error or 'the leader is still writing them'}")
         return self.timeline

@@ -297,6 +297,8 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
         move(mirror, 1)
         new = mirror.mount("new")
         (new / "kept").unlink()
+        last_of_source = mirror.keelfs("backup", "list", mirror.url).stdout.splitlines()[1].split()[1]  # it keeps the data
+        mirror.keelfs("backup", "delete", mirror.url, last_of_source, "--yes")
         wait_for(lambda: len(source.objects("*_1048576")) == 1, "a deletion by the new owner")
         assert (new / "from the mirror").read_bytes() == data
         assert source.keelfs("gc", source.url, "--delete", check=False).returncode
