@@ -21,4 +21,7 @@ def forget_inodes(mountpoint: Path) -> None:
 
 
 def sync_file_system(*paths: Path) -> None:
+    """Make everything durable. Up to Linux 7.3, a FUSE mount learns only of the second call, on its mountpoint."""
     subprocess.run(["sync", "--file-system", *paths], check=True)
+    tops = [next(filter(os.path.ismount, (path, *path.parents))) for path in map(Path, paths)]
+    subprocess.run(["sync", *tops], check=True)
