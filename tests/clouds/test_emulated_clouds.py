@@ -1,4 +1,4 @@
-"""Mounts, imports, exports and mirrors against the emulators of the three clouds (`make clouds`)."""
+"""Mounts, imports, exports, backups and mirrors against the emulators of the three clouds (`make clouds`)."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from keelfs.objects.object_store import ObjectStoreError, once
 from keelfs.objects.stores import make_store, open_store
 from tests.clouds.emulators import EMULATED, MARKS, PYTHON, Emulators
 from tests.cluster import Cluster
+from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
 
 pytestmark = list(MARKS)
@@ -124,6 +125,26 @@ def test_presigned_urls(emulators: Emulators, name: str, home: Path, monkeypatch
         assert done.returncode == 0, done.stderr
         (cluster.mount("one", "--cache-size", 0) / "f").write_bytes(DATA)
         assert (cluster.mount("two", "--cache-size", 0) / "f").read_bytes() == DATA
+
+
+@pytest.mark.parametrize("name", EMULATED)
+def test_the_bucket_alone_brings_a_cluster_back(
+    emulators: Emulators, name: str, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with Cluster(home, store=(store := emulators.new_bucket(name, monkeypatch)), env=emulators.env) as cluster:
+        cluster.server.env = cluster.env
+        cluster.start()
+        (file := cluster.mount("mnt") / "f").write_bytes(DATA)
+        [earlier] = run(cluster, "backup", "run", cluster.url)
+        file.write_bytes(DATA[::-1])
+        sync_file_system(file.parent)
+        cluster.keelfs("backup", "verify", cluster.url)
+        cluster.lose()
+        cluster.keelfs("backup", "restore", store, "--data", cluster.data())
+        cluster.server.start()
+        cluster.keelfs("backup", "restore", cluster.url, cluster.url_of("old"), "--backup", earlier["name"])
+        assert (cluster.mount("mnt") / "f").read_bytes() == DATA[::-1]
+        assert (cluster.mount("old", url=cluster.url_of("old")) / "f").read_bytes() == DATA
 
 
 def test_a_mirror_in_another_cloud(emulators: Emulators, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
