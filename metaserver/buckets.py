@@ -43,7 +43,7 @@ class VolumeObjects(Protocol):
     async def owners(self) -> list[pb.StoreOwner | None]:
         """The ownership records that exist; None for each that names this volume. Works for direct data access too."""
 
-    async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
+    async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
         """Delete the objects of slices (number, size). Returns the slices that can leave the queue."""
 
 

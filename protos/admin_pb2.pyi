@@ -216,7 +216,7 @@ class Volume(_message.Message):
     BYTES_USED_FIELD_NUMBER: _builtins.int
     INODES_USED_FIELD_NUMBER: _builtins.int
     CREATED_NS_FIELD_NUMBER: _builtins.int
-    SLICES_DOOMED_FIELD_NUMBER: _builtins.int
+    SLICES_PENDING_DELETION_FIELD_NUMBER: _builtins.int
     DESTROYED_FIELD_NUMBER: _builtins.int
     LOADING_FIELD_NUMBER: _builtins.int
     QUARANTINE_FIELD_NUMBER: _builtins.int
@@ -235,7 +235,7 @@ class Volume(_message.Message):
     bytes_used: _builtins.int
     inodes_used: _builtins.int
     created_ns: _builtins.int
-    slices_doomed: _builtins.int
+    slices_pending_deletion: _builtins.int
     destroyed: _builtins.bool
     loading: _builtins.bool
     next_slice: _builtins.int
@@ -267,7 +267,7 @@ class Volume(_message.Message):
         bytes_used: _builtins.int = ...,
         inodes_used: _builtins.int = ...,
         created_ns: _builtins.int = ...,
-        slices_doomed: _builtins.int = ...,
+        slices_pending_deletion: _builtins.int = ...,
         destroyed: _builtins.bool = ...,
         loading: _builtins.bool = ...,
         quarantine: Global___Quarantine | None = ...,
@@ -282,7 +282,7 @@ class Volume(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quarantine", b"quarantine"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_doomed", b"slices_doomed", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "bytes_used", b"bytes_used", "created_ns", b"created_ns", "destroyed", b"destroyed", "group", b"group", "id", b"id", "inodes_used", b"inodes_used", "loading", b"loading", "moves", b"moves", "name", b"name", "next_slice", b"next_slice", "outdated", b"outdated", "owner", b"owner", "quarantine", b"quarantine", "root", b"root", "settings_json", b"settings_json", "slices_pending_deletion", b"slices_pending_deletion", "trash_bytes", b"trash_bytes", "trash_inodes", b"trash_inodes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -809,7 +809,7 @@ class StatusReply(_message.Message):
     UPTIME_MS_FIELD_NUMBER: _builtins.int
     SESSIONS_FIELD_NUMBER: _builtins.int
     ORPHANS_FIELD_NUMBER: _builtins.int
-    SLICES_DOOMED_FIELD_NUMBER: _builtins.int
+    SLICES_PENDING_DELETION_FIELD_NUMBER: _builtins.int
     READ_ONLY_FIELD_NUMBER: _builtins.int
     READ_ONLY_REASON_FIELD_NUMBER: _builtins.int
     RSS_BYTES_FIELD_NUMBER: _builtins.int
@@ -857,7 +857,7 @@ class StatusReply(_message.Message):
     store_bytes: _builtins.int
     uptime_ms: _builtins.int
     orphans: _builtins.int
-    slices_doomed: _builtins.int
+    slices_pending_deletion: _builtins.int
     read_only: _builtins.bool
     read_only_reason: _builtins.str
     rss_bytes: _builtins.int
@@ -955,7 +955,7 @@ class StatusReply(_message.Message):
         uptime_ms: _builtins.int = ...,
         sessions: _abc.Iterable[Global___SessionStatus] | None = ...,
         orphans: _builtins.int = ...,
-        slices_doomed: _builtins.int = ...,
+        slices_pending_deletion: _builtins.int = ...,
         read_only: _builtins.bool = ...,
         read_only_reason: _builtins.str = ...,
         rss_bytes: _builtins.int = ...,
@@ -995,7 +995,7 @@ class StatusReply(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_doomed", b"slices_doomed", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "backups", b"backups", "ca", b"ca", "cas_trusted", b"cas_trusted", "catalog_behind_ms", b"catalog_behind_ms", "certificate_expires_s", b"certificate_expires_s", "certificate_expiring", b"certificate_expiring", "clock_jump_s", b"clock_jump_s", "cluster_id", b"cluster_id", "directories_leased", b"directories_leased", "format", b"format", "format_newest", b"format_newest", "group", b"group", "index_applied", b"index_applied", "index_checkpointed", b"index_checkpointed", "index_committed", b"index_committed", "index_last", b"index_last", "inodes", b"inodes", "inodes_shared", b"inodes_shared", "leader", b"leader", "leases_recalled", b"leases_recalled", "log_first", b"log_first", "mirrors", b"mirrors", "mirrors_lapsed", b"mirrors_lapsed", "name", b"name", "node_id", b"node_id", "orphans", b"orphans", "quarantines", b"quarantines", "read_only", b"read_only", "read_only_reason", b"read_only_reason", "refusals", b"refusals", "role", b"role", "rss_bytes", b"rss_bytes", "schedules_overdue", b"schedules_overdue", "sessions", b"sessions", "sessions_by_ca", b"sessions_by_ca", "set_aside", b"set_aside", "slices_pending_deletion", b"slices_pending_deletion", "slowest_recall_client", b"slowest_recall_client", "slowest_recall_ms", b"slowest_recall_ms", "soft_exceeded", b"soft_exceeded", "stalls", b"stalls", "store_bytes", b"store_bytes", "stores_lost", b"stores_lost", "term", b"term", "time_ns", b"time_ns", "uptime_ms", b"uptime_ms", "version", b"version", "wal_bytes", b"wal_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2863,7 +2863,7 @@ class SlicesInUsePiece(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
-    DOOMED_FIELD_NUMBER: _builtins.int
+    PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
     LEASED_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
@@ -2890,7 +2890,7 @@ class SlicesInUsePiece(_message.Message):
         """extents of files refer to these, in no order, perhaps more than once"""
 
     @_builtins.property
-    def doomed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def pending_deletions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """in the delete queue"""
 
     @_builtins.property
@@ -2911,7 +2911,7 @@ class SlicesInUsePiece(_message.Message):
         index: _builtins.int = ...,
         next_slice: _builtins.int = ...,
         used: _abc.Iterable[_builtins.int] | None = ...,
-        doomed: _abc.Iterable[_builtins.int] | None = ...,
+        pending_deletions: _abc.Iterable[_builtins.int] | None = ...,
         leased: _abc.Iterable[_builtins.int] | None = ...,
         end: _builtins.bool = ...,
         sizes: _abc.Iterable[_builtins.int] | None = ...,
@@ -2923,7 +2923,7 @@ class SlicesInUsePiece(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["doomed", b"doomed", "end", b"end", "index", b"index", "ino", b"ino", "leased", b"leased", "next_ino", b"next_ino", "next_slice", b"next_slice", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "index", b"index", "ino", b"ino", "leased", b"leased", "next_ino", b"next_ino", "next_slice", b"next_slice", "pending_deletions", b"pending_deletions", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3274,7 +3274,7 @@ class Response(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     STATFS_FIELD_NUMBER: _builtins.int
-    DOOMED_FIELD_NUMBER: _builtins.int
+    PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     INLINE_DATA_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
@@ -3318,7 +3318,7 @@ class Response(_message.Message):
     @_builtins.property
     def statfs(self) -> Global___StatFsResult: ...
     @_builtins.property
-    def doomed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Doomed]: ...
+    def pending_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingDeletion]: ...
     @_builtins.property
     def owners(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """of ReadSlices: slice -> the number of chunks that hold it, if there are several"""
@@ -3366,7 +3366,7 @@ class Response(_message.Message):
         first: _builtins.int = ...,
         count: _builtins.int = ...,
         statfs: Global___StatFsResult | None = ...,
-        doomed: _abc.Iterable[Global___Doomed] | None = ...,
+        pending_deletions: _abc.Iterable[Global___PendingDeletion] | None = ...,
         owners: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
         lock: Global___HeldLock | None = ...,
@@ -3383,7 +3383,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3603,7 +3603,7 @@ class StatFsResult(_message.Message):
 Global___StatFsResult: _TypeAlias = StatFsResult  # noqa: Y015
 
 @_typing.final
-class Doomed(_message.Message):
+class PendingDeletion(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
@@ -3625,7 +3625,7 @@ class Doomed(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Doomed: _TypeAlias = Doomed  # noqa: Y015
+Global___PendingDeletion: _TypeAlias = PendingDeletion  # noqa: Y015
 
 @_typing.final
 class Notification(_message.Message):

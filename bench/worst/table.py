@@ -244,8 +244,8 @@ def _repack(w: Inputs) -> Iterator[None]:
 def _deletes(w: Inputs) -> Iterator[None]:
     _until_done(w, "setattr", ino=w.sparse(), valid=ops.SetAttrValid.SIZE, size=0)
     yield
-    doomed = [one.slice for _ in range(4) for one in w.root.do("claim_deletes", limit=1 << 20).doomed]
-    w.root.do("finish_deletes", slices=doomed[: wire.FINISHED_MAX])
+    pending = [one.slice for _ in range(4) for one in w.root.do("claim_deletes", limit=1 << 20).pending_deletions]
+    w.root.do("finish_deletes", slices=pending[: wire.FINISHED_MAX])
 
 
 def _note_reads(w: Inputs) -> Fields:

@@ -55,7 +55,7 @@ _COUNTER: Final = struct.Struct(">BQ")
 _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
 _ACKED: Final = struct.Struct(">BQIIQQ")
-_DOOMED: Final = struct.Struct(">BIIq")
+_DELETE_QUEUE: Final = struct.Struct(">BIIq")
 _LEDGER: Final = struct.Struct(">BQQQQI")
 #: For a volume with features switched off: their bits.
 _LEDGER_WITHOUT: Final = struct.Struct(">BQQQQIB")
@@ -81,7 +81,7 @@ _account_unpack: Final = _ACCOUNT.unpack
 _ACCOUNT_LIMITED: Final = struct.Struct(">BQQQQIQQQQIQQqB")
 
 
-class Doomed(NamedTuple):
+class DeleteQueueEntry(NamedTuple):
     """A slice in the delete queue."""
 
     size: int
@@ -371,12 +371,12 @@ def decode_acked(value: bytes) -> Acked:
     return Acked._make(_unpack(_ACKED, value, "acknowledged seq"))
 
 
-def encode_doomed(size: int, volume: int, queued_ns: int) -> bytes:
-    return _DOOMED.pack(VERSION, size, volume, queued_ns)
+def encode_pending_deletion(size: int, volume: int, queued_ns: int) -> bytes:
+    return _DELETE_QUEUE.pack(VERSION, size, volume, queued_ns)
 
 
-def decode_doomed(value: bytes) -> Doomed:
-    return Doomed._make(_unpack(_DOOMED, value, "delete queue"))
+def decode_pending_deletion(value: bytes) -> DeleteQueueEntry:
+    return DeleteQueueEntry._make(_unpack(_DELETE_QUEUE, value, "delete queue"))
 
 
 def encode_ledger(ledger: Ledger) -> bytes:

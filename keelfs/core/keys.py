@@ -32,7 +32,7 @@ SYMLINK: Final = b"Y"
 LINK: Final = b"P"
 BACKLOG: Final = b"p"
 ORPHAN: Final = b"O"
-DOOMED: Final = b"D"
+DELETE_QUEUE: Final = b"D"
 SLICE_REFS: Final = b"K"
 DIGESTS: Final = b"h"
 SESSION: Final = b"S"
@@ -90,7 +90,7 @@ TABLE: Final = (
     Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"),
     Kind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
     Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
-    Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
+    Kind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
     Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
@@ -226,7 +226,7 @@ link: Final = partial(_TWO, LINK)
 links: Final = partial(_ONE, LINK)
 backlog: Final = partial(_ONE, BACKLOG)
 orphan: Final = partial(_ONE, ORPHAN)
-doomed: Final = partial(_ONE, DOOMED)
+pending_deletion: Final = partial(_ONE, DELETE_QUEUE)
 slice_refs: Final = partial(_ONE, SLICE_REFS)
 digests: Final = partial(_ONE, DIGESTS)
 session: Final = partial(_ONE, SESSION)

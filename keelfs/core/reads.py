@@ -83,7 +83,7 @@ class Slices(NamedTuple):
     covered: int
 
 
-class Doomed(NamedTuple):
+class PendingDeletion(NamedTuple):
     """A slice whose objects are to be deleted."""
 
     slice: int
@@ -423,11 +423,11 @@ def orphans(txn: ReadTxn, after: int = 0) -> Iterator[Ino]:
         yield Ino(keys.number_at(key))
 
 
-def doomed(txn: ReadTxn, after: int = 0) -> Iterator[Doomed]:
+def pending_deletions(txn: ReadTxn, after: int = 0) -> Iterator[PendingDeletion]:
     """The delete queue in slice order, slices greater than `after`. Damaged records are left out, so their slices are not
     deleted."""
-    found = txn.scan(keys.DOOMED, keys.doomed(after))
-    return _sound(found, lambda key, value: Doomed(keys.number_at(key), *codec.decode_doomed(value)))
+    found = txn.scan(keys.DELETE_QUEUE, keys.pending_deletion(after))
+    return _sound(found, lambda key, value: PendingDeletion(keys.number_at(key), *codec.decode_pending_deletion(value)))
 
 
 def _sound(pairs: Iterator[tuple[bytes, bytes]], decode: Callable[[bytes, bytes], _T | None]) -> Iterator[_T]:

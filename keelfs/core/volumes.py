@@ -64,7 +64,7 @@ def of_inodes(txn: ReadTxn, op: ops.Reap) -> int:
 
 
 def of_slices(txn: ReadTxn, op: ops.FinishDeletes) -> int:
-    return _first(of_key(txn, keys.doomed(one)) for one in op.slices)
+    return _first(of_key(txn, keys.pending_deletion(one)) for one in op.slices)
 
 
 def of_session(txn: ReadTxn, op: ops.CloseSession) -> int:
@@ -160,7 +160,7 @@ _OWNERS: Final[dict[bytes, Callable[[ReadTxn, bytes, bytes], int]]] = {
     keys.SESSION_ACKED: lambda txn, key, value: codec.decode_acked(value).volume,
     keys.ACL_NUMBER: lambda txn, key, value: of_key(txn, keys.acl(codec.decode_counter(value))),
     keys.ACL: _acl,
-    keys.DOOMED: lambda txn, key, value: codec.decode_doomed(value).volume,
+    keys.DELETE_QUEUE: lambda txn, key, value: codec.decode_pending_deletion(value).volume,
     keys.VOLUME_NAME: lambda txn, key, value: codec.decode_count(value),
     keys.VOLUME: _volumes,
     keys.LEDGER: _volumes,

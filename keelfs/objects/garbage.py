@@ -81,7 +81,7 @@ class Needed(NamedTuple):
     """The slices that the metadata refers to, at one moment."""
 
     used: SliceSet
-    doomed: SliceSet
+    pending_deletions: SliceSet
     leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
@@ -95,13 +95,15 @@ class Needed(NamedTuple):
                 first, last = leased[-1][0], max(last, leased.pop()[1])
             leased.append((first, last))
         next_slice, kept_below = max(self.next_slice, other.next_slice), max(self.kept_below, other.kept_below)
-        return Needed(self.used | other.used, self.doomed | other.doomed, leased, next_slice, kept_below=kept_below)
+        return Needed(
+            self.used | other.used, self.pending_deletions | other.pending_deletions, leased, next_slice, kept_below=kept_below
+        )
 
     def kind(self, slice_id: int) -> Kind:
         slice_id |= self.origin << ORIGIN_SHIFT
         if slice_id in self.used or is_kept(slice_id, self.kept_below):
             return Kind.LIVE
-        if slice_id in self.doomed:
+        if slice_id in self.pending_deletions:
             return Kind.QUEUED
         at = bisect_left(self.leased, slice_id, key=itemgetter(1))
         if at < len(self.leased) and self.leased[at][0] <= slice_id:
@@ -232,9 +234,9 @@ def remove(store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metada
     """Remove the objects that `find` reported as leaked, in batches. Yields the total so far. The metadata is read again first,
     and objects that it needs after all stay: that would be a bug, but must not lose data. Raises the same as `find`."""
     needed, shared = metadata(), sharing.last_shared(store, volume)
-    doomed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
+    confirmed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
     gone = Count()
-    while batch := list(islice(doomed, _BATCH)):
+    while batch := list(islice(confirmed, _BATCH)):
         store.delete([info.key for info in batch])
         gone = Count(gone.objects + len(batch), gone.bytes + sum(info.size for info in batch))
         yield gone

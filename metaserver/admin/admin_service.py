@@ -98,9 +98,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     @answering
     async def ListVolumes(self, request: admin_pb2.ListVolumesRequest, call: Call) -> admin_pb2.ListVolumesReply:
         await self._reported(call=call)
-        doomed = {} if call.is_polling else await status.doomed_counts(self._txn)
+        pending = {} if call.is_polling else await status.pending_deletion_counts(self._txn)
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
-        describer = VolumeDescriber(self._resources, doomed, reply.volumes.add)
+        describer = VolumeDescriber(self._resources, pending, reply.volumes.add)
         txn, attaching = self._txn, request.attaching and check_volume_name(request.attaching)
         found = list(reads.volumes(txn))
         if reply.has_groups:  # in one step with the list, so that each volume is in one of the three
@@ -217,7 +217,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         """Remove a destroyed volume's slices from the delete queue, because no session can attach to it to delete them. All
         their objects are below `<volume>/` in its store, and the command that destroys the volume removes them."""
         count = 0
-        async for page in status.doomed_pages(self._txn, wire.FINISHED_MAX):
+        async for page in status.pending_deletion_pages(self._txn, wire.FINISHED_MAX):
             if gone := tuple([one.slice for one in page if one.volume == volume.id]):
                 _require(await leader_state.writes.call(ops.FinishDeletes(gone)), volume.name)
             count += len(gone)
@@ -243,8 +243,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             raise AdminError(errno.ENOTEMPTY, "not-empty", message)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
-        doomed = await status.doomed_counts(self._txn)
-        return VolumeDescriber(self._resources, doomed, admin_pb2.Volume).describe(self._find(name))
+        pending = await status.pending_deletion_counts(self._txn)
+        return VolumeDescriber(self._resources, pending, admin_pb2.Volume).describe(self._find(name))
 
     # --- junctions ---
 

@@ -49,10 +49,10 @@ def rss_bytes() -> int:
         return 0
 
 
-async def doomed_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[reads.Doomed]]:
+async def pending_deletion_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[reads.PendingDeletion]]:
     """The delete queue, in pages of this size. Other work runs between two of them."""
     after = 0
-    while page := list(itertools.islice(reads.doomed(txn, after), size)):
+    while page := list(itertools.islice(reads.pending_deletions(txn, after), size)):
         yield page
         if len(page) < size:
             return
@@ -60,10 +60,10 @@ async def doomed_pages(txn: ReadTxn, size: int) -> AsyncIterator[list[reads.Doom
         await asyncio.sleep(0)
 
 
-async def doomed_counts(txn: ReadTxn) -> Counter[int]:
+async def pending_deletion_counts(txn: ReadTxn) -> Counter[int]:
     """Slices that wait for deletion, by volume."""
     counts: Counter[int] = Counter()
-    async for page in doomed_pages(txn, _PAGE):
+    async for page in pending_deletion_pages(txn, _PAGE):
         counts.update([one.volume for one in page])
         if counts.total() >= _COUNT_MAX:
             break
@@ -116,7 +116,7 @@ def _mirrors(resources: ServerResources, leader_state: LeaderState | None) -> li
 
 async def reply(resources: ServerResources, leadership: Leadership, *, brief: bool) -> admin_pb2.StatusReply:
     """The current status. Data that only the leader has is missing on other nodes."""
-    doomed = 0 if brief else (await doomed_counts(resources.store)).total()
+    pending = 0 if brief else (await pending_deletion_counts(resources.store)).total()
     store, identity, log = resources.store, resources.replicator.identity, resources.replicator.status()
     leader_state, leader = leadership.leader_state, leadership.leader
     resources.policy.trust.refresh()
@@ -146,7 +146,7 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         store_bytes=store.stat().used_bytes,
         uptime_ms=int((resources.clock() - (leadership.opened_s or 0.0)) * 1000),
         orphans=leader_state.background.orphans.count if leader_state is not None else 0 if brief else orphan_count(store),
-        slices_doomed=doomed,
+        slices_pending_deletion=pending,
         read_only=reason is not None,
         read_only_reason=reason or "",
         rss_bytes=rss_bytes(),

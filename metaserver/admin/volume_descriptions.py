@@ -16,11 +16,13 @@ from keelfs.protos import admin_pb2
 
 
 class VolumeDescriber:
-    """For one call. `doomed`: slices that wait for deletion, by volume. `new` makes an empty message, for example in a list."""
+    """For one call. `pending_deletions`: slices that wait for deletion, by volume. `new` makes an empty message, for example in a list."""
 
-    def __init__(self, resources: ServerResources, doomed: Mapping[int, int], new: Callable[[], admin_pb2.Volume]) -> None:
+    def __init__(
+        self, resources: ServerResources, pending_deletions: Mapping[int, int], new: Callable[[], admin_pb2.Volume]
+    ) -> None:
         self._txn = txn = resources.store
-        self._doomed = doomed
+        self._pending_deletions = pending_deletions
         self._new = new
         self._group = resources.config.group if referrals.has_groups(resources) else 0
         self._quarantines = dict(quarantine.all_quarantines(txn))
@@ -42,8 +44,8 @@ class VolumeDescriber:
             told.destroyed, told.loading = volume.destroyed, volume.loading
         if (usage := usage_of(txn, volume)) is not None:
             (told.bytes_used, told.inodes_used), (told.trash_bytes, told.trash_inodes) = usage
-        if volume.id in self._doomed:
-            told.slices_doomed = self._doomed[volume.id]
+        if volume.id in self._pending_deletions:
+            told.slices_pending_deletion = self._pending_deletions[volume.id]
         if (held := self._quarantines.get(volume.id)) is not None:
             told.quarantine.CopyFrom(status.told_quarantine(volume.name, held))
         if (move := self._move(volume)).was_attempted:

@@ -54,7 +54,7 @@ class Deleter:
 
     def _waiting(self) -> list[Volume]:
         """The volumes that have slices in the queue; all if it is too long to tell."""
-        queued = [one.volume for one in islice(reads.doomed(self.txn), _QUEUE_READ)]
+        queued = [one.volume for one in islice(reads.pending_deletions(self.txn), _QUEUE_READ)]
         numbers = set(queued)
         return [one for one in reads.volumes(self.txn) if one.id in numbers or len(queued) == _QUEUE_READ] if queued else []
 

@@ -12,7 +12,7 @@ from keelfs.core import machine, quarantine, reads, volumes
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import Reap
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.background.limit_survey import LimitSurvey
@@ -142,7 +142,7 @@ class BackgroundWork:
     def needed_ns(self) -> int | None:
         return self._leader.copied_ns()
 
-    def to_delete(self, after: int) -> Iterator[Doomed]:
+    def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
         store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
         The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
@@ -152,7 +152,7 @@ class BackgroundWork:
         held = {volume for volume, _ in quarantine.all_quarantines(store)}
         is_barred = cache(self._stores.why_barred)
         is_moving = cache(lambda volume: not moves.may_delete(store, volume) or catalog.is_outdated(store, volume))
-        found = (one for one in reads.doomed(store, after) if one.volume not in held and not is_barred(one.volume))
+        found = (one for one in reads.pending_deletions(store, after) if one.volume not in held and not is_barred(one.volume))
         kept_below = cache(self._backups.kept_below)
         return (
             one._replace(queued_ns=_NEVER) if is_moving(one.volume) or is_kept(one.slice, kept_below(one.volume)) else one

@@ -11,7 +11,7 @@ from typing import Final
 from keelfs.core import machine, reads
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.access.caller import Caller, name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -112,7 +112,7 @@ class LeaderAuthority(Authority):
         if self.background.sweeper.forbids(inode):
             raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[Doomed]:
+    def claim_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
         if is_presigned(reads.volume(self.tables.shown, session.volume).settings_json):
             return []  # the service deletes them
         return self.background.deletes.claim(session.id, session.volume, limit, name_of(session.identity))

@@ -76,9 +76,9 @@ def pieces(
             piece, items = begin(), 0
     for _, value in view.scan(keys.SLICE_LEASE):
         piece.leased.extend(number for range_ in codec.decode_ranges(value) for number in range_)
-    for key, _ in view.scan(keys.DOOMED):
-        piece.doomed.append(keys.number_at(key))
-        if len(piece.doomed) >= PIECE_ITEMS:
+    for key, _ in view.scan(keys.DELETE_QUEUE):
+        piece.pending_deletions.append(keys.number_at(key))
+        if len(piece.pending_deletions) >= PIECE_ITEMS:
             yield piece
             piece = begin()
     piece.end = True

@@ -71,7 +71,7 @@ class Authority:
     def require_openable(self, inode: Inode) -> None:
         """Raise FsError if the inode is being removed."""
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.Doomed]:
+    def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
 
     def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
@@ -341,7 +341,7 @@ def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta
     taken = query.authority.claim_deletes(session, r.claim_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
-        response.doomed.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
+        response.pending_deletions.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
     stream.account(24 * len(taken))
 
 

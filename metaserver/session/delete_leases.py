@@ -27,7 +27,7 @@ from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.usage import UNIT
-from keelfs.core.reads import Doomed, statfs
+from keelfs.core.reads import PendingDeletion, statfs
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.sessions import LiveSession
@@ -66,7 +66,7 @@ class _Point(NamedTuple):
 class DeleteQueue(Protocol):
     """The slices that wait for their deletion."""
 
-    def to_delete(self, after: int) -> Iterator[Doomed]:
+    def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """Those with greater numbers."""
 
     def log_ns(self) -> int:
@@ -97,7 +97,7 @@ class Deletes:
     def claimed(self) -> int:
         return len(self._claims)
 
-    def claim(self, session: int, volume: int, limit: int, name: str = "") -> list[Doomed]:
+    def claim(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
         """Claim slices for this session to delete: at most `limit` (0: the default), and none while it or the identity `name`
         has its maximum."""
         self._note()
@@ -184,14 +184,14 @@ class Deletes:
         before_ns, needed_ns = self._settled_ns(), self._queue.needed_ns()
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
-    def _is_free(self, slice_: Doomed, now_s: float) -> bool:
+    def _is_free(self, slice_: PendingDeletion, now_s: float) -> bool:
         claim = self._claims.get(slice_.slice)
         return claim is None or claim.lapses_s <= now_s
 
-    def _due(self, volume: int, limit: int) -> list[Doomed]:
+    def _due(self, volume: int, limit: int) -> list[PendingDeletion]:
         """Slices of the volume that have waited long enough and are not claimed."""
         now_s, before_ns = self._clock(), self._before_ns()
-        due: list[Doomed] = []
+        due: list[PendingDeletion] = []
         seen = 0
         for seen, slice_ in enumerate(self._queue.to_delete(self._starts.get(volume, 0))):
             if len(due) >= limit or seen >= SCAN_MAX + len(self._claims):

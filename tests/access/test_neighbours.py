@@ -207,7 +207,7 @@ async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: 
     ):
         ino_of(await eve.ask(change, at_ns=now_ns - 23 * HOUR_NS))
     assert [len(trash.due(store, eve.attached.volume_id, steady_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
-    assert [one.queued_ns >= steady_ns for one in reads.doomed(store)] == [True]
+    assert [one.queued_ns >= steady_ns for one in reads.pending_deletions(store)] == [True]
 
 
 # --- recalls and reports ---

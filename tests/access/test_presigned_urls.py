@@ -355,11 +355,11 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
     await until(lambda: scene.site.server.leader_state.background.deletes.claimed)
     assert "keelfs volume claim" in (await scene.eve.read(probe_store=pb.ProbeStore(writing=True))).detail
     assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=1))).errno == errno.EAGAIN
-    assert not (await scene.admin.read(claim_deletes=pb.ClaimDeletes())).doomed
+    assert not (await scene.admin.read(claim_deletes=pb.ClaimDeletes())).pending_deletions
     assert not (await scene.admin.change(finish_deletes=pb.FinishDeletes(slices=[number]))).count
-    assert len(list(reads.doomed(state))) == len(list(scene.store.list("vol/chunks/"))) == 1
+    assert len(list(reads.pending_deletions(state))) == len(list(scene.store.list("vol/chunks/"))) == 1
     ownership.write(scene.store, "vol", ownership.Owner(scene.site.server.cluster_id, scene.uuid))
-    await until(lambda: not list(reads.doomed(state)))
+    await until(lambda: not list(reads.pending_deletions(state)))
     assert not list(scene.store.list("vol/chunks/"))
 
 

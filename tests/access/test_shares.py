@@ -15,7 +15,7 @@ import pytest
 from keelfs.core import entry as ops
 from keelfs.core import invariants
 from keelfs.core.ops import snapshot
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.background import schedules
 from keelfs.metaserver.serving import changes, cold_requests
@@ -107,7 +107,7 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
     greedy, modest = await tenants(site)
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
-    queue = [Doomed(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
+    queue = [PendingDeletion(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
     monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (one for one in queue if one.slice > after))  # noqa: SLF001
     for _ in range(10):
         deletes.announce(())
@@ -118,9 +118,9 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 
     assert [await writes(greedy), await writes(greedy)] == [0, errno.ENOSPC]
-    assert len((await greedy.read(claim_deletes={})).doomed) == 2
+    assert len((await greedy.read(claim_deletes={})).pending_deletions) == 2
     for _ in range(3):
         assert not await writes(modest)
-        claimed = (await modest.read(claim_deletes=pb.ClaimDeletes(limit=1))).doomed
+        claimed = (await modest.read(claim_deletes=pb.ClaimDeletes(limit=1))).pending_deletions
         assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[claimed[0].slice]))).errno
     assert await writes(greedy) == errno.ENOSPC

@@ -279,20 +279,20 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
 async def test_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
-    file, doomed = ino_of(await peer.create(b"f")), (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
-    for number in (doomed, doomed + 1):
+    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
+    for number in (deleted, deleted + 1):
         ino_of(await peer.change(commit_slices=pb.CommitSlices(ino=file, slices=[pb.NewSlice(slice=number, size=6, len=6)])))
     inline = reads.read_slices(scene.site.server.store, scene.other.file, 0, 1).chunks[0][0].slice
     async with scene.eve() as eve:
         await eve.ask(pb.LeaseIds(kind=2, count=1))
         before = state(scene.site)
-        assert keys.doomed(doomed) in before
-        for number in (doomed, doomed + 1, inline):
+        assert keys.pending_deletion(deleted) in before
+        for number in (deleted, deleted + 1, inline):
             for more in ({}, {"joins": True}, {"data": b"stolen"}):
                 stolen = pb.CommitSlices(ino=scene.own.file, slices=[pb.NewSlice(slice=number, size=6, len=6, **more)])
                 assert (await eve.ask(stolen)).errno == errno.EINVAL
-        assert not (await eve.ask(pb.ClaimDeletes(limit=9))).doomed
-        assert not (await eve.ask(pb.FinishDeletes(slices=[doomed]))).count
+        assert not (await eve.ask(pb.ClaimDeletes(limit=9))).pending_deletions
+        assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).count
         assert state(scene.site) == before
 
 

@@ -45,7 +45,7 @@ async def back_up(site: Harness) -> str:
 
 async def claimed(peer: Peer) -> list[int]:
     """The slices that a mount may delete now."""
-    return [one.slice for one in (await peer.read(claim_deletes=pb.ClaimDeletes(limit=10))).doomed]
+    return [one.slice for one in (await peer.read(claim_deletes=pb.ClaimDeletes(limit=10))).pending_deletions]
 
 
 async def remove(peer: Peer, number: int) -> None:

@@ -75,7 +75,7 @@ def snapshots_of(site: Harness, peer: Peer) -> int:
 
 
 async def queued(site: Harness) -> None:
-    await until(lambda: any(reads.doomed(site.server.store, 0)), "a slice in the delete queue")
+    await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
 
 
 async def test_an_idle_cluster_writes_nothing_until_the_next_change(bucket: Bucket, tmp_path: Path) -> None:

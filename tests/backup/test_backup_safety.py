@@ -350,7 +350,7 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         number = await bucket.write(peer := await site.peer(), 1)
         await bucket.write(peer, 2)
         await remove(peer, 1)
-        await until(lambda: any(reads.doomed(site.server.store, 0)), "a slice in the delete queue")
+        await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
         index = site.server.store.index_applied
         await until(lambda: any(one.last >= index for one in bucket.archive.segments(1)), "the log to reach the store")
         status = await ask(site, lambda client: client.status())

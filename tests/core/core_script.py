@@ -336,8 +336,8 @@ class Script:
     def do_orphans(self) -> str:
         return " ".join(str(ino) for ino in reads.orphans(self.world.txn)) or "none"
 
-    def do_doomed(self) -> str:
-        return " ".join(f"{one.slice}:{one.size}" for one in reads.doomed(self.world.txn)) or "none"
+    def do_pending_deletions(self) -> str:
+        return " ".join(f"{one.slice}:{one.size}" for one in reads.pending_deletions(self.world.txn)) or "none"
 
     def do_finish(self, *slices: str) -> str:
         return self.answer(e.FinishDeletes(tuple(int(one) for one in slices)))

@@ -247,7 +247,9 @@ class Cluster:
     def check(self) -> None:
         owner = self.owner
         for group in self.groups.values():
-            if moves.may_delete(group.txn, self.volume) and any(one.volume == self.volume for one in reads.doomed(group.txn)):
+            if moves.may_delete(group.txn, self.volume) and any(
+                one.volume == self.volume for one in reads.pending_deletions(group.txn)
+            ):
                 assert group is owner, "a group deletes the objects of a volume that it does not own (V5)"
             if group is not owner and self.move_in(owner).phase is not Phase.ARRIVING:
                 assert catalog.home(group.txn, "vol") == owner.number or not self._knows_owner(group, owner)

@@ -75,9 +75,9 @@ def test_a_slice_that_a_chunks_end_divides_has_two_owners(log: Log, inline: bool
     assert further_owners(log.world.txn, new.slice) == 1
     assert invariants.check(log.world.txn) == []
     log.grow(CHUNK_BYTES)
-    assert (further_owners(log.world.txn, new.slice), list(reads.doomed(log.world.txn))) == (0, [])
+    assert (further_owners(log.world.txn, new.slice), list(reads.pending_deletions(log.world.txn))) == (0, [])
     log.grow(0)
-    assert [one.slice for one in reads.doomed(log.world.txn)] == ([] if inline else [new.slice])
+    assert [one.slice for one in reads.pending_deletions(log.world.txn)] == ([] if inline else [new.slice])
     assert invariants.check(log.world.txn) == []
 
 

@@ -156,7 +156,7 @@ def test_a_step_of_deletion_is_bounded_however_many_large_files_it_meets(how: st
     ]
     for steps in range(1, 4):
         assert not world.serve(step).errno
-        assert len(list(world.txn.scan(keys.DOOMED))) == 1400 * steps
+        assert len(list(world.txn.scan(keys.DELETE_QUEUE))) == 1400 * steps
     assert invariants.check(world.txn) == []
 
 

@@ -191,7 +191,7 @@ class Clones(RuleBasedStateMachine):
     def delete_objects(self) -> None:
         """What the leader gives to clients: nothing that was queued since a clone under way looked."""
         before_ns = min((as_of_ns for _, _, as_of_ns in self.clones), default=2**63)
-        due = tuple([one.slice for one in reads.doomed(self.world.txn) if one.queued_ns < before_ns])
+        due = tuple([one.slice for one in reads.pending_deletions(self.world.txn) if one.queued_ns < before_ns])
         if due:
             self.deleted.update(due)
             assert self.world.serve(e.FinishDeletes(due)).count == len(due)
@@ -328,7 +328,7 @@ def test_a_large_file_of_an_unfinished_clone_goes_in_steps(monkeypatch: pytest.M
             pass
         assert clone.drop(9) >= 1
         assert invariants.check(world.txn) == []
-        assert not list(reads.doomed(world.txn))
+        assert not list(reads.pending_deletions(world.txn))
         assert not list(world.txn.scan(keys.SLICE_REFS))
 
 

@@ -100,7 +100,7 @@ def test_records(small: int, large: int, secret: bytes, text: str, time: int, fl
     volume = Volume(small, text, large, text * 2, time, flag)
     assert codec.decode_volume(small, codec.encode_volume(volume)) == volume
     assert codec.decode_acked(codec.encode_acked(seq, small)) == (seq, small, 0, 0, 0)
-    assert codec.decode_doomed(codec.encode_doomed(small, small, time)) == (small, small, time)
+    assert codec.decode_pending_deletion(codec.encode_pending_deletion(small, small, time)) == (small, small, time)
     assert codec.decode_counter(codec.encode_counter(large)) == large
     assert codec.decode_acl(codec.encode_acl(small, large, secret + b"x")) == (small, large, secret + b"x")
     assert codec.decode_count(codec.encode_count(small)) == small
@@ -117,7 +117,7 @@ DECODERS: dict[str, Callable[[bytes], Any]] = {
     "session": lambda value: codec.decode_session(1, value, 0),
     "volume": lambda value: codec.decode_volume(1, value),
     "acked": codec.decode_acked,
-    "doomed": codec.decode_doomed,
+    "pending deletion": codec.decode_pending_deletion,
     "counter": codec.decode_counter,
     "count": codec.decode_count,
     "ledger": codec.decode_ledger,
@@ -164,7 +164,12 @@ def test_a_file_with_a_ten_byte_name_takes_at_most_200_bytes() -> None:
 
 def test_order_of_keys_is_order_of_numbers() -> None:
     numbers = [0, 1, 255, 256, 2**32 - 1, 2**32, 2**63, 2**64 - 1]
-    for make in (keys.inode, keys.doomed, lambda number: keys.listing(7, number), lambda number: keys.chunk(number, 0)):
+    for make in (
+        keys.inode,
+        keys.pending_deletion,
+        lambda number: keys.listing(7, number),
+        lambda number: keys.chunk(number, 0),
+    ):
         made = [make(number) for number in numbers]
         assert made == sorted(made)
 

@@ -60,7 +60,7 @@ def test_only_the_place_of_the_bytes_changes() -> None:
         Extent(40, 5, file.new, 20, 25, False),
     ]
     assert reads.getattr(file.world.txn, file.ino) == before
-    assert {one.slice for one in reads.doomed(file.world.txn)} == {file.first, file.first + 1}
+    assert {one.slice for one in reads.pending_deletions(file.world.txn)} == {file.first, file.first + 1}
     assert invariants.check(file.world.txn) == []
 
 

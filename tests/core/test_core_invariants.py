@@ -124,7 +124,10 @@ DAMAGE = {
         put(keys.chunk(4, 1), extents.run(1)),
         put(keys.chunk(4, 2), extents.run(5)),
     ],
-    12: [put(keys.doomed(1), codec.encode_doomed(10, 1, 0)), put(keys.chunk(4, 1), extents.encode([SLICE]))],
+    12: [
+        put(keys.pending_deletion(1), codec.encode_pending_deletion(10, 1, 0)),
+        put(keys.chunk(4, 1), extents.encode([SLICE])),
+    ],
     13: [drop(keys.inline(2)), put(keys.inline(3), b"x"), put(keys.inline(2), b"x")],
     14: [
         put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(8192, 6), Settings(0, 0, 4096)))),

@@ -171,7 +171,7 @@ def test_half_a_volume_can_be_destroyed() -> None:
     while world.serve(e.DestroyVolume(volume, 2)).count:
         assert invariants.check(world.txn) == []
     assert invariants.check(world.txn) == []
-    assert [slice_.slice for slice_ in reads.doomed(world.txn)] == [1 << ORIGIN_SHIFT | 7]
+    assert [slice_.slice for slice_ in reads.pending_deletions(world.txn)] == [1 << ORIGIN_SHIFT | 7]
     assert put(world, volume, 1, file(b"late")).errno == errno.ENOENT
 
 

@@ -263,8 +263,8 @@ class CoreBesideModel(RuleBasedStateMachine):
             for name, acl in lists:
                 if acl:
                     assert as_dict(acl_text.to_text(reads.getxattr(txn, node.ino, name))) == acl
-        doomed = {one.slice for one in reads.doomed(txn)}
-        assert not doomed & self.tree.slices()
+        pending = {one.slice for one in reads.pending_deletions(txn)}
+        assert not pending & self.tree.slices()
 
     def teardown(self) -> None:
         """The same log gives the same bytes, and a dump the same volume."""

@@ -360,7 +360,7 @@ async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ah
     await cluster.move()
     assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
     assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
-    assert [one.queued_ns for one in reads.doomed(target.txn)] == [target.now_ns]
+    assert [one.queued_ns for one in reads.pending_deletions(target.txn)] == [target.now_ns]
     assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
 
 
@@ -454,7 +454,10 @@ async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() 
 async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None:
     cluster = Cluster(2, steps=0)
     source, target = cluster.groups.values()
-    key, last = keys.doomed(next(cluster.load.slices)), codec.encode_doomed(1, cluster.volume, (1 << 63) - 1)
+    key, last = (
+        keys.pending_deletion(next(cluster.load.slices)),
+        codec.encode_pending_deletion(1, cluster.volume, (1 << 63) - 1),
+    )
     source.txn.put(key, last)
     target.now_ns, cluster.busy = source.now_ns + SECOND, False
     await cluster.move()

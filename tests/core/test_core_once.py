@@ -160,7 +160,7 @@ def test_a_slice_that_one_op_brings_and_covers_is_released() -> None:
         e.NewSlice(0, 0, first + 2, 10, 0, 10),
     )
     assert world.do(e.CommitSlices(made.ino, slices, 0, False)).errno == 0
-    assert [one.slice for one in reads.doomed(world.txn)] == [first]
+    assert [one.slice for one in reads.pending_deletions(world.txn)] == [first]
     assert invariants.check(world.txn) == []
 
 

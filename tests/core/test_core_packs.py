@@ -52,7 +52,7 @@ class Scene:
         self.world.do(e.SetAttr(ino, e.SetAttrValid.SIZE, 0, 0, 0, size, 0, 0, 0, ROOT))
 
     def queued(self) -> list[int]:
-        return [one.slice for one in reads.doomed(self.world.txn)]
+        return [one.slice for one in reads.pending_deletions(self.world.txn)]
 
 
 @pytest.fixture

@@ -215,8 +215,8 @@ class Files(RuleBasedStateMachine):
         owners.pop(ZEROS, None)
         further = {keys.number_at(key): codec.decode_counter(value) for key, value in txn.scan(keys.SLICE_REFS)}
         assert further == {number: len(where) - 1 for number, where in owners.items() if len(where) > 1}
-        doomed = {one.slice for one in reads.doomed(txn)}
-        assert doomed == self.written - owners.keys()
+        pending = {one.slice for one in reads.pending_deletions(txn)}
+        assert pending == self.written - owners.keys()
 
     def teardown(self) -> None:
         """The same log gives the same bytes, and a dump the same volume."""
@@ -520,7 +520,7 @@ def test_a_file_without_a_name_is_reaped_and_gets_none_when_half_gone() -> None:
     while world.serve(e.Reap((inode.ino,), 1)).first:
         pass
     assert invariants.check(world.txn) == []
-    assert {one.slice for one in reads.doomed(world.txn)} == {first, first + 1, first + 2}
+    assert {one.slice for one in reads.pending_deletions(world.txn)} == {first, first + 1, first + 2}
 
 
 def test_a_file_without_a_name_needs_a_directory_that_may_be_written() -> None:

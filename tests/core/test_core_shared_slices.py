@@ -26,8 +26,8 @@ def commit(world: World, ino: int, *slices: e.NewSlice) -> int:
     return world.do(e.CommitSlices(ino, slices, 0, False)).errno
 
 
-def doomed(world: World) -> set[int]:
-    return {one.slice for one in reads.doomed(world.txn)}
+def pending_deletions(world: World) -> set[int]:
+    return {one.slice for one in reads.pending_deletions(world.txn)}
 
 
 def test_one_slice_in_many_places() -> None:
@@ -44,9 +44,9 @@ def test_it_is_freed_with_its_last_place() -> None:
     world, ino, pack = opened()
     assert commit(world, ino, e.NewSlice(0, 0, pack, 20, 0, 10), e.NewSlice(0, 5000, pack, 20, 10, 10)) == 0
     assert commit(world, ino, e.NewSlice(0, 5000, pack + 1, 10, 0, 10)) == 0
-    assert doomed(world) == set()
+    assert pending_deletions(world) == set()
     assert commit(world, ino, e.NewSlice(0, 0, pack + 2, 10, 0, 10)) == 0
-    assert doomed(world) == {pack}
+    assert pending_deletions(world) == {pack}
     assert invariants.check(world.txn) == []
 
 
@@ -59,8 +59,8 @@ def test_covered_and_laid_again_in_one_op_it_lives() -> None:
         e.NewSlice(0, 50, pack, 20, 10, 10),
     )
     assert commit(world, ino, first, cover, again) == 0
-    assert doomed(world) == set()
-    assert world.txn.get(keys.doomed(pack)) is None
+    assert pending_deletions(world) == set()
+    assert world.txn.get(keys.pending_deletion(pack)) is None
     assert invariants.check(world.txn) == []
 
 
@@ -106,7 +106,7 @@ def test_against_a_map_of_bytes(seed: int) -> None:
         found = reads.read_slices(world.txn, ino, 0, 1).chunks[0]
         laid = {x.pos + n: (x.slice, x.off + n) for x in found for n in range(x.length)}
         assert laid == truth, f"seed {seed}"
-        assert doomed(world) & {x.slice for x in found} == set(), f"seed {seed}"
+        assert pending_deletions(world) & {x.slice for x in found} == set(), f"seed {seed}"
         assert invariants.check(world.txn) == [], f"seed {seed}"
 
 

@@ -74,7 +74,7 @@ def copy_of(txn: ReadTxn, top: int, left_out: int = 0) -> Copy:
         if one.is_reg:
             found = reads.read_slices(txn, one.ino, 0, 4)
             stored = [extent.slice for row in found.chunks.values() for extent in row if not extent.inline]
-            assert not any(txn.get(keys.doomed(number)) for number in stored)
+            assert not any(txn.get(keys.pending_deletion(number)) for number in stored)
             links = [(namespace.split(keys.number_at(key, 9))[1], value) for key, value in txn.scan(keys.links(one.ino))]
             contents = found.chunks, found.inline, [txn.get(keys.digests(number)) for number in stored], links
         elif one.is_dir:
@@ -184,7 +184,7 @@ class Run:
             (1, lambda: e.SetVolume(volume, json.dumps({"trash_days": draw.randrange(2)}))),
             (1, lambda: e.ScheduleSnapshots(volume, self.place()[0], draw.randrange(2), 0, 0, ROOT)),
             (1, lambda: e.Recharge(draw.choice(self.numbers(keys.BACKLOG) or (file,)))),
-            (1, lambda: e.FinishDeletes(self.numbers(keys.DOOMED))),
+            (1, lambda: e.FinishDeletes(self.numbers(keys.DELETE_QUEUE))),
             (1, lambda: e.Sweep(volume, 10, (file,), 1 << 62, victims=self.numbers(keys.REMOVAL))),
             (2, lambda: e.SetXattr(self.pick(), draw.choice(XATTRS), draw.randbytes(draw.randrange(2)), 0, ROOT)),
             (2, lambda: e.RemoveXattr(self.pick(lambda one: one.xattr_bytes > 0), draw.choice(XATTRS), ROOT)),
@@ -220,7 +220,7 @@ class Run:
         for op, result in zip(ops, results, strict=True):
             if not result.errno:
                 self.follow(op, result)
-        for key, value in world.txn.scan(keys.DOOMED):  # the value has the entry's time
+        for key, value in world.txn.scan(keys.DELETE_QUEUE):  # the value has the entry's time
             assert self.queued.setdefault(key, value) == value, f"slice {keys.number_at(key)} was queued twice"
         return results
 
@@ -391,7 +391,7 @@ def run(seed: int, steps: int, *, is_exact: bool = True) -> Counter[type]:
         one.require_each_slice_used_or_queued()
     while one.apply(e.DestroyVolume(world.volume, 20))[0].count:
         pass
-    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META, keys.DOOMED}
+    assert {key[:1] for key in world.txn.data} <= {keys.COUNTER, keys.META, keys.DELETE_QUEUE}
     one.require_each_slice_used_or_queued()
     return one.done
 

@@ -96,7 +96,7 @@ class Garbage(RuleBasedStateMachine):
 
     @rule()
     def work_off_the_queue(self) -> None:
-        self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.doomed(self.world.txn))))
+        self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.pending_deletions(self.world.txn))))
 
     def judge(self) -> Needed:
         return needed(slices_in_use.pieces(self.world.txn, self.world.index))

@@ -87,7 +87,7 @@ class World:
 
     async def checked_sizes(self) -> list[int]:
         """Work off the delete queue, check the state and all files, and return the payload sizes of the objects."""
-        for one in reads.doomed(self.meta.store):
+        for one in reads.pending_deletions(self.meta.store):
             self.store.delete(object_keys("vol", one.slice, one.size, BLOCK))
         assert invariants.check(self.meta.store) == []
         assert {ino: await self.read(ino) for ino in self.contents} == self.contents

@@ -203,7 +203,7 @@ def test_a_volume_is_encrypted_later_and_gets_new_keys_while_it_is_mounted(serve
     (top / "new").write_bytes(files.setdefault("new", marked(50_000)))
     assert any_has(store, MARKER)
     assert MIB < left() < 2 * MIB  # the clone still shares its data
-    wait_for(lambda: not server.status()["slices_doomed"], "the plain objects to be deleted")
+    wait_for(lambda: not server.status()["slices_pending_deletion"], "the plain objects to be deleted")
     assert not any_has(store, MARKER)
     server.keelfs("volume", "dump", url, server.home / "later.dump")
     assert MARKER not in unpacked((server.home / "later.dump").read_bytes())

@@ -249,7 +249,7 @@ def a_shared_slice_with_one_owner(edit: Editor) -> None:
 
 @corrupts(12)
 def a_slice_in_use_is_to_be_deleted(edit: Editor) -> None:
-    edit.put(keys.doomed(edit.slice["d/big"]), codec.encode_doomed(1, 1, 0))
+    edit.put(keys.pending_deletion(edit.slice["d/big"]), codec.encode_pending_deletion(1, 1, 0))
 
 
 @corrupts(13, lost=("d/small",))

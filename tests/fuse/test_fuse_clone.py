@@ -75,7 +75,7 @@ def test_a_tree_is_cloned_with_all_it_has_and_both_live_on(cluster: Cluster, her
     (here / "copy/d/f3").write_bytes(b"other")
     assert (here / "src/d/f3").stat().st_size == 300_000
     subprocess.run(["rm", "-r", here / "src"], check=True)
-    wait_for(lambda: cluster.status()["slices_doomed"] == 0, "the objects of what is gone are deleted")
+    wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the objects of what is gone are deleted")
     after = facts(cluster.mount("cold") / here.name / "copy")  # with an empty cache
     cluster.unmount("cold")
     assert [one for one in after if one not in before] == [one for one in after if one[0] == "d/f3"]

@@ -186,14 +186,14 @@ def test_the_locks_of_a_mount_that_was_killed_are_free_after_its_time_to_live(
     cluster: Cluster, here: Path, actors: list[Actor]
 ) -> None:
     (here / "f").write_bytes(b"")
-    doomed = cluster.mount("doomed")
+    victim = cluster.mount("victim")
     holder, waiter, *_ = actors
-    assert holder.do("open", "f", str(doomed / here.name / "f"), os.O_RDWR) == "ok"
+    assert holder.do("open", "f", str(victim / here.name / "f"), os.O_RDWR) == "ok"
     assert holder.do("set", "f", "w", 0, 0) == "ok"
     assert waiter.do("open", "f", str(here / "f"), os.O_RDWR) == "ok"
     assert waiter.start_waiting("set", "f", "w", 0, 0, "w") == "waits"
     began = time.monotonic()
-    cluster.kill_mount("doomed")
+    cluster.kill_mount("victim")
     holder.kill()
     assert waiter.answer(30) == "ok"
     assert 5 < time.monotonic() - began < 20, "the session's time to live is 10 s here"

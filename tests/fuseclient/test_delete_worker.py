@@ -28,13 +28,13 @@ class Queue:
 
     def __init__(self) -> None:
         self.attachment = Attachment(volume_id=9)
-        self.waiting: dict[int, pb.Doomed] = {}
+        self.waiting: dict[int, pb.PendingDeletion] = {}
         self.claimed: set[int] = set()
         self.claims = 0
         self.error = 0
 
     def add(self, slice_id: int, size: int, volume_id: int = 9) -> None:
-        self.waiting[slice_id] = pb.Doomed(slice=slice_id, size=size, volume_id=volume_id)
+        self.waiting[slice_id] = pb.PendingDeletion(slice=slice_id, size=size, volume_id=volume_id)
 
     def lapse(self) -> None:
         self.claimed.clear()
@@ -45,7 +45,7 @@ class Queue:
         assert limit == CLAIM_SLICES
         given = [one for one in self.waiting.values() if one.slice not in self.claimed][:limit]
         self.claimed |= {one.slice for one in given}
-        return self._answer(pb.Response(doomed=given))
+        return self._answer(pb.Response(pending_deletions=given))
 
     def change(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
         for slice_id in request.finish_deletes.slices:

@@ -111,7 +111,10 @@ def test_every_kept_backup_has_every_byte_whatever_happened_since(home: Path) ->
         (root / "big").unlink()
         wanted_latest = seen(root)
         keelfs("compact", lost.url)
-        wait_for(lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_doomed"], "the deletes")
+        wait_for(
+            lambda: not json.loads(keelfs("volume", "show", lost.url, "--json").stdout)["slices_pending_deletion"],
+            "the deletes",
+        )
         keep_house(lost.url)
         keelfs("backup", "verify", lost.url)
         lost.server.kill()
@@ -191,7 +194,7 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
 
         shutil.rmtree(cluster.mountpoint / "d0")
         os.unlink(cluster.mountpoint / "big")
-        wait_for(lambda: cluster.status()["slices_doomed"] == 0, "the first volume to delete")
+        wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the first volume to delete")
         keep_house(cluster.url)
         keep_house(copy)
         cluster.unmount("other")
@@ -200,7 +203,7 @@ def test_neither_of_two_volumes_deletes_shared_data(home: Path) -> None:
         left = seen(cluster.mountpoint)
         for path in other.iterdir():
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
-        wait_for(lambda: cluster.status()["slices_doomed"] == 0, "the second volume to delete")
+        wait_for(lambda: cluster.status()["slices_pending_deletion"] == 0, "the second volume to delete")
         cluster.unmount("other")
         keelfs("volume", "destroy", copy, "--yes", "--force")
         cluster.unmount("mnt")

@@ -108,7 +108,7 @@ def _settle(cluster: Cluster) -> None:
     """The sessions of killed clients end, then one collection finds all that they left; after it there is nothing."""
     wait_for(lambda: len(cluster.status()["sessions"]) == 1, "the sessions of dead clients to end")
     _gc(cluster, "--delete")
-    wait_for(lambda: not cluster.status()["slices_doomed"], "the delete queue to be empty")
+    wait_for(lambda: not cluster.status()["slices_pending_deletion"], "the delete queue to be empty")
     found = _gc(cluster)
     assert [found[kind]["objects"] for kind in ("leaked", "queued", "unknown", "young")] == [0, 0, 0, 0], found
 

@@ -279,7 +279,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
             client.move_volume(VOLUME, 2)
             wait_for(lambda: client.move_volume(VOLUME).phase == "arrived", "the arrival")
             (mount / "removed").unlink()
-            wait_for(lambda: client.volume(VOLUME).slices_doomed, "the delete queue")
+            wait_for(lambda: client.volume(VOLUME).slices_pending_deletion, "the delete queue")
             let_pass(6, "nothing may be deleted, though mounts are told of the queue every 2 s")
             assert len(source.objects("*_1048576")) == 2
             assert "already" in source.keelfs("volume", "move", source.url, "--abort", check=False).stderr

@@ -26,7 +26,7 @@ VOLUME = {
     "inodes_used": int,
     "trash_bytes": int,
     "trash_inodes": int,
-    "slices_doomed": int,
+    "slices_pending_deletion": int,
     "settings": dict,
     "quarantine": str | None,
 }
@@ -64,7 +64,7 @@ STATUS = {
     "certificate_expiring": bool,
     "sessions": list,
     "orphans": int,
-    "slices_doomed": int,
+    "slices_pending_deletion": int,
     "read_only": bool,
     "read_only_reason": str,
     "rss_bytes": int,

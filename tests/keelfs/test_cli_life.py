@@ -193,7 +193,7 @@ def test_a_lazy_umount_lets_programs_finish(cluster: Cluster) -> None:
 
 
 def test_destroying_a_volume_removes_its_objects(cluster: Cluster, home: Path) -> None:
-    url, path = f"keel://{cluster.address}/doomed", home / "mnt"
+    url, path = f"keel://{cluster.address}/victim", home / "mnt"
     path.mkdir()
     keelfs("format", url, "--store", f"file://{home}/objects")
     keelfs("mount", "-d", url, path)

@@ -41,7 +41,7 @@ class Mirror:
         self.unlisted: list[str] = []
         self.source, self.own = LocalDir(home / "source"), LocalDir(home / "own")
         self.used: dict[int, int] = {}
-        self.doomed: set[int] = set()
+        self.pending_deletions: set[int] = set()
         self.came: list[int] = []
         self.missed = False
         self.index = 10
@@ -92,7 +92,7 @@ class Mirror:
         piece.used.extend(self.used)
         piece.sizes.extend(self.used.values())
         piece.volumes.extend([self.id] * len(self.used))
-        piece.doomed.extend(self.doomed)
+        piece.pending_deletions.extend(self.pending_deletions)
         piece.end = True
         yield piece
 
@@ -316,7 +316,7 @@ def test_garbage_goes_when_it_has_been_garbage_for_a_while(mirror: Mirror, monke
     worker = mirror.worker(clock=lambda: now_s[0])
     worker.once()
     del mirror.used[4], mirror.used[5], mirror.used[6]
-    mirror.doomed.add(6)  # the source's clients have not deleted it yet
+    mirror.pending_deletions.add(6)  # the source's clients have not deleted it yet
     assert worker.remove_garbage() == 0
     now_s[0] = mirror_copying.DELAY_S + 1
     mirror.used[5] = 10  # which cannot be, and then is no reason to lose data

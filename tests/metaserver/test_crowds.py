@@ -235,11 +235,13 @@ async def test_only_a_small_resume_with_the_right_secret_may_exceed_the_limit_on
 async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
     scans, now = [], [0.0]
 
-    def doomed(after: int) -> Any:
+    def pending_deletions(after: int) -> Any:
         scans.append(after)
-        return (reads.Doomed._make([at] + [1] * (len(reads.Doomed._fields) - 1)) for at in range(1, 1000))
+        return (reads.PendingDeletion._make([at] + [1] * (len(reads.PendingDeletion._fields) - 1)) for at in range(1, 1000))
 
-    deletes = Deletes(SimpleNamespace(to_delete=doomed, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30)
+    deletes = Deletes(
+        SimpleNamespace(to_delete=pending_deletions, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30
+    )
     assert (any(deletes.claim(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
     now[0] = 31
     assert deletes.claim(1, 1, 0)

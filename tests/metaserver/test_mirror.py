@@ -322,7 +322,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
         peer = await source.peer()
 
         async def claimed():
-            return [one.slice for one in (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).doomed]
+            return [one.slice for one in (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions]
 
         ino = ino_of(await peer.create(b"f"))
         first = (await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=2))).first

@@ -15,7 +15,7 @@ from stream_peer import ino_of, serving
 from keelfs.core import keys, reads
 from keelfs.core.model import Extent
 from keelfs.metaserver.admin.inode_info import object_keys
-from keelfs.metaserver.admin.status import doomed_counts
+from keelfs.metaserver.admin.status import pending_deletion_counts
 from keelfs.metaserver.port.health import CLIENTS
 from keelfs.metaserver.port.ports import ADMIN_SERVICE
 from keelfs.protos import admin_pb2, meta_pb2
@@ -89,7 +89,7 @@ async def test_a_volume_in_use_is_destroyed_only_by_force(tmp_path):
         assert (await peer.ending())[:2] == (End.ABORTED, "session-expired")
         assert not (await stub.ListVolumes(admin_pb2.ListVolumesRequest())).volumes
         status = await stub.Status(admin_pb2.StatusRequest())
-        assert (status.slices_doomed, len(status.sessions)) == (0, 0)
+        assert (status.slices_pending_deletion, len(status.sessions)) == (0, 0)
         await harness.make_volume("vol")
 
 
@@ -181,7 +181,7 @@ async def test_the_slices_that_are_needed(tmp_path):
         pieces = [piece async for piece in stub.SlicesInUse(admin_pb2.SlicesInUseRequest())]
         assert [piece.end for piece in pieces] == [False] * (len(pieces) - 1) + [True]
         (piece,) = pieces
-        assert ({*piece.used}, piece.doomed, piece.leased) == ({first + 1}, [first], [first, first + 9])
+        assert ({*piece.used}, piece.pending_deletions, piece.leased) == ({first + 1}, [first], [first, first + 9])
         assert piece.next_slice == first + 10
 
 
@@ -200,7 +200,7 @@ async def test_with_damaged_metadata_the_slices_in_use_are_unknown(tmp_path):
 async def test_a_long_delete_queue_is_counted_in_pages(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.admin.status._PAGE", 2)
     turns = []
-    queue = [reads.Doomed(number, 1, 1 + number % 2, 0) for number in range(1, 6)]
-    monkeypatch.setattr(reads, "doomed", lambda _, after: iter(queue[after:]))
+    queue = [reads.PendingDeletion(number, 1, 1 + number % 2, 0) for number in range(1, 6)]
+    monkeypatch.setattr(reads, "pending_deletions", lambda _, after: iter(queue[after:]))
     asyncio.get_running_loop().call_soon(turns.append, "another client")
-    assert (await doomed_counts(None), turns) == ({1: 2, 2: 3}, ["another client"])
+    assert (await pending_deletion_counts(None), turns) == ({1: 2, 2: 3}, ["another client"])

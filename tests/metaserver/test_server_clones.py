@@ -127,7 +127,7 @@ async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
         assert found.inode.size == 6
         assert list(found.inline.values()) in ([], [b"inline"])
     await bench.sweep()
-    assert not list(reads.doomed(bench.store))
+    assert not list(reads.pending_deletions(bench.store))
     assert not list(bench.store.scan(keys.SNAPSHOT))
     assert bench.is_sound()
 

@@ -12,7 +12,7 @@ from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Settings
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
 from tests.metaserver.bare_stream import bare_stream
@@ -44,8 +44,8 @@ class Queue:
             deletes.announce(())
 
 
-def doomed(number, volume=1, at_s=0.0):
-    return Doomed(number, 4096, volume, int(at_s * 1e9))
+def pending_deletion(number, volume=1, at_s=0.0):
+    return PendingDeletion(number, 4096, volume, int(at_s * 1e9))
 
 
 def numbers(slices):
@@ -53,7 +53,9 @@ def numbers(slices):
 
 
 def test_only_old_slices_of_the_own_volume_are_given_out():
-    queue = Queue(doomed(1), doomed(2, volume=2), doomed(3, at_s=1005.0), doomed(4, at_s=1000.0))
+    queue = Queue(
+        pending_deletion(1), pending_deletion(2, volume=2), pending_deletion(3, at_s=1005.0), pending_deletion(4, at_s=1000.0)
+    )
     deletes = queue.deletes()
     queue.pass_time(deletes, 29)
     assert not deletes.claim(7, 1, 10)
@@ -64,7 +66,7 @@ def test_only_old_slices_of_the_own_volume_are_given_out():
 
 
 def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
-    queue = Queue(doomed(1, at_s=0.0))
+    queue = Queue(pending_deletion(1, at_s=0.0))
     deletes = queue.deletes()
     queue.now_s += 29.9
     assert not deletes.claim(7, 1, 10)
@@ -74,11 +76,11 @@ def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
 
 @pytest.mark.parametrize("jump_s", [3600.0, -3600.0])
 def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
-    queue = Queue(doomed(1, at_s=1000.0))
+    queue = Queue(pending_deletion(1, at_s=1000.0))
     deletes = queue.deletes()
     queue.pass_time(deletes, 5)
     queue.log_s = max(queue.log_s, queue.log_s + jump_s)  # what writes.py makes of it
-    queue.slices.append(doomed(2, at_s=queue.log_s))
+    queue.slices.append(pending_deletion(2, at_s=queue.log_s))
     deletes.announce(())
     queue.now_s += 24
     assert not deletes.claim(7, 1, 10)
@@ -89,7 +91,7 @@ def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
 
 
 def test_slices_that_a_mirror_may_still_read_are_not_claimed():
-    queue = Queue(doomed(1, at_s=900.0), doomed(2, at_s=950.0))
+    queue = Queue(pending_deletion(1, at_s=900.0), pending_deletion(2, at_s=950.0))
     needed_s = [900]
     queue.needed_ns = lambda: needed_s[0] and int(needed_s[0] * 1e9)
     deletes = queue.deletes()
@@ -100,7 +102,7 @@ def test_slices_that_a_mirror_may_still_read_are_not_claimed():
 
 
 def test_an_idle_log_holds_nothing_back_for_ever():
-    queue = Queue(doomed(1, at_s=1003.0))
+    queue = Queue(pending_deletion(1, at_s=1003.0))
     deletes = queue.deletes()
     queue.pass_time(deletes, 3)
     queue.now_s += 30
@@ -122,7 +124,7 @@ def test_the_memory_of_the_logs_progress_is_bounded():
 
 
 def test_claimed_slices_are_available_again_when_the_claim_lapses():
-    queue = Queue(*map(doomed, range(1, 6)))
+    queue = Queue(*map(pending_deletion, range(1, 6)))
     deletes = queue.deletes(delay_s=0)
     assert numbers(deletes.claim(7, 1, 2)) == [1, 2]
     assert numbers(deletes.claim(8, 1, 2)) == [3, 4]
@@ -133,7 +135,7 @@ def test_claimed_slices_are_available_again_when_the_claim_lapses():
 
 
 def test_a_session_that_ends_gives_back_its_claims():
-    deletes = Queue(*map(doomed, range(1, 4))).deletes(delay_s=0)
+    deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
     deletes.claim(7, 1, 2)
     deletes.claim(8, 1, 1)
     deletes.drop_session(SimpleNamespace(id=7))
@@ -142,14 +144,14 @@ def test_a_session_that_ends_gives_back_its_claims():
 
 
 def test_claims_on_deleted_slices_are_dropped():
-    deletes = Queue(*map(doomed, range(1, 4))).deletes(delay_s=0)
+    deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
     deletes.claim(7, 1, 3)
     Observers(deletes).notify([Item(7, 1, 0, ops.FinishDeletes((1, 3)))], [Result()])
     assert deletes.claimed == 1
 
 
 def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
-    deletes = Queue(doomed(1), doomed(2)).deletes(delay_s=0)
+    deletes = Queue(pending_deletion(1), pending_deletion(2)).deletes(delay_s=0)
 
     def session(number, volume=1, connected=True):
         return SimpleNamespace(id=number, volume=volume, stream=bare_stream() if connected else None)
@@ -167,7 +169,7 @@ def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
 
 def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     count = UNDELETED_FREE + SCAN_MAX
-    queue = Queue(*map(doomed, range(1, count)), doomed(count + 1, volume=2))
+    queue = Queue(*map(pending_deletion, range(1, count)), pending_deletion(count + 1, volume=2))
     deletes = queue.deletes(delay_s=0)
     state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}
     queue.pass_time(deletes, count // SCAN_MAX + 1)
@@ -180,7 +182,7 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
 
 def test_an_identity_cannot_claim_the_whole_queue(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.delete_leases.IDENTITY_CLAIMED_MAX", 4)
-    queue = Queue(*map(doomed, range(1, 10)), doomed(10, volume=2))
+    queue = Queue(*map(pending_deletion, range(1, 10)), pending_deletion(10, volume=2))
     deletes = queue.deletes()
     queue.pass_time(deletes, 30)
     assert [len(deletes.claim(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]

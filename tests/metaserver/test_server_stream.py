@@ -373,8 +373,8 @@ async def test_deleted_slices_are_claimed_once_and_finished(tmp_path):
         await peer.unlink(b"f")
         await peer.send(meta_pb2.ClientFrame(released=[ino]))
         await _gone(peer, ino)
-        claimed = (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).doomed
+        claimed = (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions
         assert [(d.slice, d.size, d.volume_id) for d in claimed] == [(first, 1 << 20, peer.attached.volume_id)]
-        assert not (await other.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).doomed
+        assert not (await other.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions
         await peer.change(finish_deletes=meta_pb2.FinishDeletes(slices=[first]))
-        assert not (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).doomed
+        assert not (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions

@@ -25,7 +25,7 @@ class There(NamedTuple):
     root: int
     file: int
     link: int
-    doomed: int  # a slice in the other volume's delete queue
+    deleted: int  # a slice in the other volume's delete queue
     own_root: int
     own_file: int
     volume: int
@@ -42,9 +42,9 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "readdir": lambda t: [pb.ReadDir(ino=t.root, attrs=True)],
     "open": lambda t: [pb.Open(ino=t.file, want_slices=True)],
     "read_slices": lambda t: [pb.ReadSlices(ino=t.file, chunks=1)],
-    "file_urls": lambda t: [pb.FileUrls(ino=t.file, slice=t.doomed)],
-    "read_digests": lambda t: [pb.ReadDigests(ino=t.file, slice=t.doomed)],
-    "read_block": lambda t: [pb.ReadBlock(ino=t.file, slice=t.doomed, length=1)],
+    "file_urls": lambda t: [pb.FileUrls(ino=t.file, slice=t.deleted)],
+    "read_digests": lambda t: [pb.ReadDigests(ino=t.file, slice=t.deleted)],
+    "read_block": lambda t: [pb.ReadBlock(ino=t.file, slice=t.deleted, length=1)],
     "getxattr": lambda t: [pb.GetXattr(ino=t.file, name=b"user.a"), pb.GetXattr(ino=t.root, name=b"keel.rsize")],
     "listxattr": lambda t: [pb.ListXattr(ino=t.file)],
     "statfs": lambda t: [pb.StatFs(ino=t.root)],
@@ -84,7 +84,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "hold_snapshot": lambda t: [pb.HoldSnapshot(volume=t.volume, number=t.snapshot, hold="job")],
     "schedule_snapshots": lambda t: [pb.ScheduleSnapshots(volume=t.volume, ino=t.root, daily=count) for count in (0, 1)],
     "set_flags": lambda t: [pb.SetFlags(ino=t.file, flags=0x10)],
-    "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.doomed, pos=[0], len=[3], digest=bytes(32))],
+    "check_copy": lambda t: [pb.CheckCopy(ino=t.file, slice=t.deleted, pos=[0], len=[3], digest=bytes(32))],
     "compact_chunk": lambda t: [pb.CompactChunk(ino=t.file, slice=1, pos=[0], len=[3], digest=bytes(32))],
     "repack": lambda t: [pb.Repack(slice=9, size=3, copies=[pb.CopiedRange(slice=1, len=3)], inodes=[t.file], chunks=[0])],
     "clone": lambda t: [
@@ -96,7 +96,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
 #: Operations that are answered without an error, but do nothing and reveal nothing.
 HARMLESS: dict[str, Callable[[There], list[Any]]] = {
     "claim_deletes": lambda t: [pb.ClaimDeletes(limit=100)],
-    "finish_deletes": lambda t: [pb.FinishDeletes(slices=[t.doomed])],
+    "finish_deletes": lambda t: [pb.FinishDeletes(slices=[t.deleted])],
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
     "lock_wait": lambda t: [pb.LockWait(seq=1)],
     "clone_progress": lambda t: [pb.CloneProgress(seq=1)],
@@ -124,13 +124,13 @@ async def fill(other: Peer, own: Peer) -> There:
     link = ino_of(await other.change(symlink=pb.SymLink(parent=other.root, name=b"link", target=b"secret")))
     ino_of(await other.change(mkdir=pb.MkDir(parent=other.root, name=b"dir", mode=0o755)))
     assert not (await other.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=b"secret"))).errno
-    doomed = (await other.change(lease_ids=pb.LeaseIds(kind=2, count=10))).first
+    deleted = (await other.change(lease_ids=pb.LeaseIds(kind=2, count=10))).first
     ino = ino_of(await other.create(b"gone"))
-    for number in (doomed, doomed + 1):  # the second takes the place of the first
+    for number in (deleted, deleted + 1):  # the second takes the place of the first
         slices = [pb.NewSlice(slice=number, size=4096, len=4096)]
         assert not (await other.change(commit_slices=pb.CommitSlices(ino=ino, slices=slices))).errno
     snapshot = (await other.change(create_snapshot=pb.CreateSnapshot(ino=other.root, name=b"v1"))).first
-    return There(other.root, file, link, doomed, own.root, own_file, other.attached.volume_id, snapshot)
+    return There(other.root, file, link, deleted, own.root, own_file, other.attached.volume_id, snapshot)
 
 
 @pytest.mark.parametrize("kind", [*FOREIGN, *HARMLESS])

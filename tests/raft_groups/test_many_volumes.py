@@ -41,7 +41,7 @@ async def test_an_empty_delete_queue_costs_nothing_for_each_volume(tmp_path: Pat
     async with groups(tmp_path, 1) as cluster:
         await cluster.create("one")
         monkeypatch.setattr(deleter, "reads", reads := Mock(wraps=deleter.reads))
-        await until(lambda: reads.doomed.call_count > 2)
+        await until(lambda: reads.pending_deletions.call_count > 2)
         assert not reads.volumes.called
 
 

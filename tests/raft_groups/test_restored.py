@@ -86,7 +86,7 @@ async def test_a_move_replaces_an_outdated_copy_only_if_asked_to(tmp_path: Path,
             await cluster.admin(lambda client: relocation.move(client, "a", home, print, force=True))
         await move(cluster, home, replace_copy=True)
         assert (await cluster.admin(lambda client: client.inode_info("a", path=b"after"))).attr
-        assert (store.get(keys.inode(after)) is not None, list(reads.doomed(store))) == (True, [])
+        assert (store.get(keys.inode(after)) is not None, list(reads.pending_deletions(store))) == (True, [])
         assert invariants.check(store) == []
 
 

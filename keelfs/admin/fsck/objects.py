@@ -51,7 +51,7 @@ def listed(store: ObjectStore, table: SliceTable, findings: Findings, advance: C
         number |= origin << ORIGIN_SHIFT
         row = table.expects(number, index, size) if match is not None else -1
         if row < 0:
-            findings.strays += not origin and number not in table.doomed  # other prefixes belong to other volumes
+            findings.strays += not origin and number not in table.pending_deletions  # other prefixes belong to other volumes
             continue
         table.seen[row] += 1
         findings.objects += 1

@@ -49,8 +49,10 @@ class SliceTable:
         self.number, self.size = numbers[:rows], sizes[:rows]
         self.seen = column("I", rows)  # blocks that the store has
         self.reference = column("I", rows)  # 1 + the index of a block whose object has the length of a reference, or 0
-        queue = state.pairs(keys.DOOMED)
-        self.doomed = SliceSet(keys.number_at(key) for key, value in queue if codec.decode_doomed(value).volume == volume.id)
+        queue = state.pairs(keys.DELETE_QUEUE)
+        self.pending_deletions = SliceSet(
+            keys.number_at(key) for key, value in queue if codec.decode_pending_deletion(value).volume == volume.id
+        )
 
     def __len__(self) -> int:
         return len(self.number)

@@ -217,9 +217,9 @@ class _Volume:
         with _errors():
             return await self._primary.owners(self._names.owned(), self._owner_id)
 
-    async def delete(self, doomed: Sequence[tuple[int, int]]) -> list[int]:
+    async def delete(self, pending: Sequence[tuple[int, int]]) -> list[int]:
         def run() -> list[int]:
-            return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._owner_id, doomed)
+            return delete_slices(self._primary.store(), self._names, self._settings.block_bytes, self._owner_id, pending)
 
         with _errors():
             return await asyncio.get_running_loop().run_in_executor(self._primary.threads, run)

@@ -27,7 +27,7 @@ _PARTS_MAX: Final = 256
 
 def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
     """Merge all parts of the answer. Raises ClientError if one is missing, because its objects would look like garbage."""
-    used, doomed = SliceSet(), SliceSet()
+    used, pending = SliceSet(), SliceSet()
     leased: list[tuple[int, int]] = []
     state: tuple[int, int] | None = None
     ended = False
@@ -36,11 +36,11 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
             raise ClientError("the server's answer is inconsistent; nothing was removed")
         state, ended = (piece.index, piece.next_slice), piece.end
         used.update(piece.used)
-        doomed.update(piece.doomed)
+        pending.update(piece.pending_deletions)
         leased += list(pairwise(piece.leased))[::2]
     if state is None or not ended:
         raise ClientError("the server's answer ended early; nothing was removed. Try again")
-    return Needed(used, doomed, sorted(leased), state[1])
+    return Needed(used, pending, sorted(leased), state[1])
 
 
 def find(

@@ -300,7 +300,7 @@ def show_server(reply: admin_pb2.StatusReply) -> None:
             ("memory", size_text(reply.rss_bytes)),
             ("inodes", reply.inodes),
             ("orphans", reply.orphans),
-            ("slices to delete", reply.slices_doomed),
+            ("slices to delete", reply.slices_pending_deletion),
             *((("leases", _leases_text(reply)),) if reply.role in _LEADING else ()),
             *_late_mirrors(reply),
         )

@@ -67,7 +67,7 @@ def describe(volume: admin_pb2.Volume) -> dict[str, Any]:
         "inodes_used": volume.inodes_used,
         "trash_bytes": volume.trash_bytes,
         "trash_inodes": volume.trash_inodes,
-        "slices_doomed": volume.slices_doomed,
+        "slices_pending_deletion": volume.slices_pending_deletion,
         "quarantine": volume.quarantine.reason if volume.HasField("quarantine") else None,
         "settings": json.loads(volume.settings_json),
     }

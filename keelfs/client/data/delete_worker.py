@@ -116,49 +116,49 @@ class DeleteWorker:
     async def _work_off_batch(self) -> tuple[int, int]:
         """Claim some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
         claimed = await self._client.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES)))
-        doomed = [(one.slice, one.size) for one in claimed.doomed if self._is_ours(one)]
-        refused = len(claimed.doomed) - len(doomed)
-        if not doomed:
+        pending = [(one.slice, one.size) for one in claimed.pending_deletions if self._is_ours(one)]
+        refused = len(claimed.pending_deletions) - len(pending)
+        if not pending:
             return 0, refused
         gone = await asyncio.get_running_loop().run_in_executor(
-            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._owner_id(), doomed
+            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._owner_id(), pending
         )
         if gone:
             await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
             self.deleted += len(gone)
-        return len(gone), refused + len(doomed) - len(gone)
+        return len(gone), refused + len(pending) - len(gone)
 
-    def _is_ours(self, doomed: pb.Doomed) -> bool:
+    def _is_ours(self, pending: pb.PendingDeletion) -> bool:
         """Whether the slice is valid and belongs to this volume. Nothing else may be deleted."""
-        if doomed.volume_id == self._client.attachment.volume_id and doomed.slice and doomed.size <= CHUNK_BYTES:
+        if pending.volume_id == self._client.attachment.volume_id and pending.slice and pending.size <= CHUNK_BYTES:
             return True
-        _log.error("not deleting an invalid slice", slice=doomed.slice, size=doomed.size, volume_id=doomed.volume_id)
+        _log.error("not deleting an invalid slice", slice=pending.slice, size=pending.size, volume_id=pending.volume_id)
         return False
 
 
 def delete_slices(
-    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, doomed: Sequence[tuple[int, int]]
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, pending: Sequence[tuple[int, int]]
 ) -> list[int]:
     """Delete the objects and return the slices whose objects are gone. Deletes all at once, which is a single call if the store
     supports that. After a permanent error, deletes slice by slice, so that one bad object does not block the rest."""
     try:
-        if keys := _own_keys(store, objects, block_bytes, owner_id, doomed):
+        if keys := _own_keys(store, objects, block_bytes, owner_id, pending):
             store.delete(keys)
     except ObjectStoreError as error:
-        _log.warning("objects could not be deleted", slices=len(doomed), store=store.url, why=str(error))
-        if error.transient or len(doomed) == 1:
+        _log.warning("objects could not be deleted", slices=len(pending), store=store.url, why=str(error))
+        if error.transient or len(pending) == 1:
             return []
-        return [slice_id for one in doomed for slice_id in delete_slices(store, objects, block_bytes, owner_id, [one])]
-    return [slice_id for slice_id, _ in doomed]
+        return [slice_id for one in pending for slice_id in delete_slices(store, objects, block_bytes, owner_id, [one])]
+    return [slice_id for slice_id, _ in pending]
 
 
 def _own_keys(
-    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, doomed: Sequence[tuple[int, int]]
+    store: ObjectStore, objects: ObjectNames, block_bytes: int, owner_id: OwnerId, pending: Sequence[tuple[int, int]]
 ) -> list[str]:
     """The slices' objects, except those that another volume owns or needs (ownership.py, sharing.py in objects/)."""
     shared: dict[str, int] = {}
     keys: list[str] = []
-    for slice_id, size in doomed:
+    for slice_id, size in pending:
         origin, number = objects.place(slice_id)
         if not origin.owned:
             continue

@@ -21,7 +21,7 @@ _FIXED: Final = {
     keys.SLICE_LEASE[0]: _ANY_NUMBER,
     keys.SLICE_USES[0]: None,
     keys.ORPHAN[0]: None,
-    keys.DOOMED[0]: None,
+    keys.DELETE_QUEUE[0]: None,
     keys.DIGESTS[0]: None,
 }
 #: The kinds of keys that are scanned, always those of one inode.

@@ -74,9 +74,9 @@ def _inode(volume: Volume, value: bytes, shift_ns: int) -> bytes:
     return codec.encode_inode(inode._replace(btime_ns=_later(inode.btime_ns, shift_ns)))  # the end of an hour of the trash
 
 
-def _doomed(_: Volume, value: bytes, shift_ns: int) -> bytes:
-    size, volume, queued_ns = codec.decode_doomed(value)
-    return codec.encode_doomed(size, volume, max(_later(queued_ns, shift_ns), 1))
+def _pending_deletion(_: Volume, value: bytes, shift_ns: int) -> bytes:
+    size, volume, queued_ns = codec.decode_pending_deletion(value)
+    return codec.encode_pending_deletion(size, volume, max(_later(queued_ns, shift_ns), 1))
 
 
 def _account(_: Volume, value: bytes, shift_ns: int) -> bytes:
@@ -92,7 +92,7 @@ def _snapshot(_: Volume, value: bytes, shift_ns: int) -> bytes:
 #: The values with a steady time. Each group has its own, which stands still while it is down.
 _SHIFTS: Final[dict[bytes, Callable[[Volume, bytes, int], bytes]]] = {
     keys.INODE: _inode,
-    keys.DOOMED: _doomed,
+    keys.DELETE_QUEUE: _pending_deletion,
     keys.TREE: _account,
     keys.OWNER: _account,
     keys.SNAPSHOT: _snapshot,

@@ -53,7 +53,7 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, byte
             if found is None:
                 raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
             first, last = found
-        if use.joins and txn.get(keys.doomed(number)) is not None:
+        if use.joins and txn.get(keys.pending_deletion(number)) is not None:
             raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
         key = keys.slice_uses(slice_uses.page_of(number, first, last))
         pages[key] = slice_uses.added(pages.get(key) or txn.get(key), session, use)

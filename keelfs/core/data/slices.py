@@ -56,12 +56,12 @@ def regain(txn: WriteTxn, gained: Iterable[Held], inline: Mapping[int, bytes]) -
         elif one.inline:
             txn.put(keys.inline(one.slice), inline[one.slice])
         else:
-            txn.delete(keys.doomed(one.slice))
+            txn.delete(keys.pending_deletion(one.slice))
 
 
 def is_freed(txn: ReadTxn, one: Held) -> bool:
     """Whether a slice has lost its last owner. This cannot tell once the slice has left the delete queue."""
-    return txn.get(keys.inline(one.slice)) is None if one.inline else txn.get(keys.doomed(one.slice)) is not None
+    return txn.get(keys.inline(one.slice)) is None if one.inline else txn.get(keys.pending_deletion(one.slice)) is not None
 
 
 def further_owners(txn: ReadTxn, slice_id: int) -> int:
@@ -83,7 +83,7 @@ def release(txn: WriteTxn, ctx: Context, volume: int, freed: Iterable[Held]) -> 
         elif one.inline:
             txn.delete(keys.inline(one.slice))
         else:
-            txn.put(keys.doomed(one.slice), codec.encode_doomed(one.size, volume, ctx.entry_ns))
+            txn.put(keys.pending_deletion(one.slice), codec.encode_pending_deletion(one.size, volume, ctx.entry_ns))
             txn.delete(keys.digests(one.slice))
             queued += 1
     return queued

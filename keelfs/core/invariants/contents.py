@@ -21,7 +21,7 @@ from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
 _INLINE = 1 << 31
 _KIND = (1 << 32) - 1
 _INO = (1 << 64) - 1
-_OF_SLICES = (keys.SLICE_REFS, keys.DOOMED, keys.INLINE, keys.DIGESTS)
+_OF_SLICES = (keys.SLICE_REFS, keys.DELETE_QUEUE, keys.INLINE, keys.DIGESTS)
 _CHUNK_KEY = struct.Struct(">xQI")
 _ONE_EXTENT = struct.Struct(">xIIQII")
 
@@ -124,17 +124,17 @@ def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
 
 
 def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
-    further, doomed, inline, digests = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
+    further, queued, inline, digests = kept = [_Numbers(state, prefix, numbers) for prefix in _OF_SLICES]
     for first, owners, alike in _uses(held.between(numbers.start << 96, numbers.stop << 96)):
         number, ino, size, is_inline = first >> 96, first >> 32 & _INO, first & _INLINE - 1, first & _INLINE
-        if further.number < number or doomed.number < number or inline.number < number or digests.number < number:
+        if further.number < number or queued.number < number or inline.number < number or digests.number < number:
             yield from _strays(kept, number)
         if not alike:
             yield Violation(12, f"slice {number} of inode {ino} has another size or kind elsewhere", ino=ino)
         counted = codec.decode_counter(further.take()) if further.number == number else None
         if owners != 1 + (counted or 0) or counted == 0:
             yield Violation(12, f"slice {number} has {owners} owners, and beside the first {counted or 0} are counted", ino=ino)
-        if doomed.number == number:
+        if queued.number == number:
             yield Violation(12, f"slice {number} is in use by inode {ino} and in the delete queue", ino=ino)
         if digests.number == number and not is_inline:  # those of an inline slice are strays
             digests.take()
@@ -149,11 +149,11 @@ def _slices(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
 
 def _strays(kept: list[_Numbers], stop: int) -> Iterator[Violation]:
     """Pass over the keys of slices below `stop`, which no chunk holds."""
-    further, doomed, inline, digests = kept
+    further, queued, inline, digests = kept
     for stray, _ in further.before(stop):
         yield Violation(12, f"slice {stray} has further owners and none at all")
-    while doomed.number < stop:
-        doomed.take()
+    while queued.number < stop:
+        queued.take()
     for stray, data in inline.before(stop):
         yield Violation(13, f"inline slice {stray}: {len(data)} bytes kept, none in use")
     for stray, _ in digests.before(stop):
@@ -163,7 +163,7 @@ def _strays(kept: list[_Numbers], stop: int) -> Iterator[Violation]:
 def _counters(state: State, held: Sorted) -> Iterator[Violation]:
     """Compare with the highest slice number that this cluster assigned, and with the highest origin of a slice."""
     own, highest = (held.last_below(stop << 96) >> 96 for stop in (1 << ORIGIN_SHIFT, ALL.stop))
-    for key, _ in state.pairs(keys.DOOMED):
+    for key, _ in state.pairs(keys.DELETE_QUEUE):
         number = keys.number_at(key)
         own, highest = own if number >> ORIGIN_SHIFT else max(own, number), max(highest, number)
     yield from above(state, keys.NEXT_SLICE, own)

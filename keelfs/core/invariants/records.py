@@ -125,7 +125,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.LINK: _exactly(2 * _U64, _value(codec.decode_names)),
     keys.BACKLOG: _exactly(_U64, _value(codec.decode_backlog)),
     keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
-    keys.DOOMED: _exactly(_U64, _value(codec.decode_doomed)),
+    keys.DELETE_QUEUE: _exactly(_U64, _value(codec.decode_pending_deletion)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
     keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
     keys.SESSION: _exactly(_U64, _session),

@@ -20,7 +20,7 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
         and parse_object(load_volume(txn, ctx.volume, destroyed=True).settings_json).get("data_access") == "presigned"
     ):
         return Result()
-    known = [key for key in map(keys.doomed, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
+    known = [key for key in map(keys.pending_deletion, dict.fromkeys(op.slices)) if _is_known(txn, ctx, key)]
     for key in known:
         txn.delete(key)
     slice_uses.close_packs(txn, set(map(keys.number_at, known)))
@@ -29,4 +29,4 @@ def apply(txn: WriteTxn, ctx: Context, op: FinishDeletes) -> Result:
 
 def _is_known(txn: WriteTxn, ctx: Context, key: bytes) -> bool:
     value = txn.get(key)
-    return value is not None and (not ctx.volume or codec.decode_doomed(value).volume == ctx.volume)
+    return value is not None and (not ctx.volume or codec.decode_pending_deletion(value).volume == ctx.volume)

@@ -119,7 +119,7 @@ def _repair_slices(planned: PlannedChanges, state: State, kinds: dict[int, tuple
         if count > 1:
             planned.put(keys.slice_refs(slice_id), codec.encode_counter(count - 1))
     # A slice that a file still uses must leave the delete queue, or its objects would be deleted.
-    for key, _ in state.pairs(keys.DOOMED):
+    for key, _ in state.pairs(keys.DELETE_QUEUE):
         if owners[keys.number_at(key)]:
             planned.delete(key)
     for key, _ in state.pairs(keys.DIGESTS):

@@ -31,7 +31,7 @@ _LOST: Final = {
     keys.ACL: "an access control list",
     keys.SLICE_LEASE: "the slice numbers of a session; current writes of its client may fail",
     keys.SLICE_USES: "the slice numbers that a session has used; current writes of its client may fail",
-    keys.DOOMED: "a slice that was to be deleted; `keelfs gc` deletes its objects",
+    keys.DELETE_QUEUE: "a slice that was to be deleted; `keelfs gc` deletes its objects",
     keys.DIGESTS: "the digests of a slice; cache groups no longer share its data",
     keys.GRANTS: "the grants of an identity; add them again with `keelfs grant add`",
 }

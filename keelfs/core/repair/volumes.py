@@ -73,7 +73,7 @@ def _settings(volume: Volume) -> Settings:
 def raise_counters(planned: PlannedChanges, state: State, notes: Notes) -> None:
     """Raise the counters above every number in use. Caches may still have deleted slices with higher numbers, so these are
     skipped too. Slices from a dump have an origin, and do not count."""
-    slices = [keys.number_at(key) for key, _ in state.pairs(keys.DOOMED)]
+    slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
     for _, value in state.all_chunks():
         slices.append(max((one.slice for one in extents.decode(value) if not one.slice >> ORIGIN_SHIFT), default=0))
     slices += [last for _, value in state.pairs(keys.SLICE_LEASE) for _, last in codec.decode_ranges(value)]
