@@ -36,7 +36,7 @@ struct worker {
     char own[PATH_BYTES / 2];
     int *order;      /* 0..files-1 shuffled, the same in every run */
     uint64_t *times; /* nanoseconds, one an operation */
-    size_t done, room;
+    size_t done, capacity;
     int errors, first_errno;
     pthread_t thread;
 };
@@ -60,9 +60,9 @@ static void note(struct worker *w, uint64_t began, int failed) {
     if (failed) {
         if (!w->errors++) w->first_errno = errno;
     }
-    if (w->done == w->room) {
-        w->room = w->room ? 2 * w->room : 1024;
-        w->times = realloc(w->times, w->room * sizeof *w->times);
+    if (w->done == w->capacity) {
+        w->capacity = w->capacity ? 2 * w->capacity : 1024;
+        w->times = realloc(w->times, w->capacity * sizeof *w->times);
         if (!w->times) abort();
     }
     w->times[w->done++] = took;

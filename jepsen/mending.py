@@ -36,7 +36,7 @@ def mend(cluster: Cluster) -> None:
     if cluster.group is not None:
         cluster.group.mend()
     if were_full:
-        cluster.await_health()  # a node looks for room only once a second
+        cluster.await_health()  # a node checks its free space only once a second
     for client, program in cluster.mounts.items():
         if not program.runs:
             cluster.remount(client)

@@ -351,7 +351,7 @@ class Attached(_message.Message):
     protocol: _builtins.int
     volume_id: _builtins.int
     limited: _builtins.bool
-    """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
+    """something in the volume has a limit on bytes: reserve quota before taking data (ReserveQuota)"""
     sessions: _builtins.int
     """how many the leader has, about: a new leader needs time to take them all back"""
     renews: _builtins.bool
@@ -635,8 +635,8 @@ class Request(_message.Message):
     RESOLVE_FIELD_NUMBER: _builtins.int
     GET_LOCK_FIELD_NUMBER: _builtins.int
     LOCK_WAIT_FIELD_NUMBER: _builtins.int
-    RESERVE_ROOM_FIELD_NUMBER: _builtins.int
-    RETURN_ROOM_FIELD_NUMBER: _builtins.int
+    RESERVE_QUOTA_FIELD_NUMBER: _builtins.int
+    RETURN_QUOTA_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
     AWAIT_HEARD_FIELD_NUMBER: _builtins.int
@@ -730,9 +730,9 @@ class Request(_message.Message):
     @_builtins.property
     def lock_wait(self) -> Global___LockWait: ...
     @_builtins.property
-    def reserve_room(self) -> Global___ReserveRoom: ...
+    def reserve_quota(self) -> Global___ReserveQuota: ...
     @_builtins.property
-    def return_room(self) -> Global___ReturnRoom: ...
+    def return_quota(self) -> Global___ReturnQuota: ...
     @_builtins.property
     def confirm(self) -> Global___Confirm: ...
     @_builtins.property
@@ -848,8 +848,8 @@ class Request(_message.Message):
         resolve: Global___ResolvePath | None = ...,
         get_lock: Global___GetLock | None = ...,
         lock_wait: Global___LockWait | None = ...,
-        reserve_room: Global___ReserveRoom | None = ...,
-        return_room: Global___ReturnRoom | None = ...,
+        reserve_quota: Global___ReserveQuota | None = ...,
+        return_quota: Global___ReturnQuota | None = ...,
         confirm: Global___Confirm | None = ...,
         acquire_lease: Global___AcquireLease | None = ...,
         await_heard: Global___AwaitHeard | None = ...,
@@ -895,11 +895,11 @@ class Request(_message.Message):
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
         create_files: Global___CreateFiles | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1200,8 +1200,8 @@ class Access(_message.Message):
 Global___Access: _TypeAlias = Access  # noqa: Y015
 
 @_typing.final
-class ReserveRoom(_message.Message):
-    """Room below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
+class ReserveQuota(_message.Message):
+    """Reserves quota below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
     file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
     EAGAIN: others were asked to return what they do not use; ask again.
     renews: it replaces a reservation that was lost with a stream. A new leader answers these first, during its grace period.
@@ -1235,10 +1235,10 @@ class ReserveRoom(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReserveRoom: _TypeAlias = ReserveRoom  # noqa: Y015
+Global___ReserveQuota: _TypeAlias = ReserveQuota  # noqa: Y015
 
 @_typing.final
-class ReturnRoom(_message.Message):
+class ReturnQuota(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
@@ -1260,7 +1260,7 @@ class ReturnRoom(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReturnRoom: _TypeAlias = ReturnRoom  # noqa: Y015
+Global___ReturnQuota: _TypeAlias = ReturnQuota  # noqa: Y015
 
 @_typing.final
 class Confirm(_message.Message):
@@ -2069,7 +2069,7 @@ class CommitSlices(_message.Message):
     MTIME_NS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     APPEND_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
     EXTENDS_FIELD_NUMBER: _builtins.int
@@ -2080,8 +2080,8 @@ class CommitSlices(_message.Message):
     kill_priv: _builtins.bool
     """clear setuid, setgid (of group-executables) and security.capability"""
     pool: _builtins.int
-    room: _builtins.int
-    """so much of a pool's room goes into the commit; of no meaning to the state"""
+    reserved_bytes: _builtins.int
+    """so much of a pool's reservation goes into the commit; of no meaning to the state"""
     append: _builtins.bool
     """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
     spills: _builtins.bool
@@ -2100,7 +2100,7 @@ class CommitSlices(_message.Message):
         mtime_ns: _builtins.int = ...,
         kill_priv: _builtins.bool = ...,
         pool: _builtins.int = ...,
-        room: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
         append: _builtins.bool = ...,
         spills: _builtins.bool = ...,
         extends: _builtins.bool = ...,
@@ -2108,7 +2108,7 @@ class CommitSlices(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "dated", b"dated", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "dated", b"dated", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "reserved_bytes", b"reserved_bytes", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2127,12 +2127,12 @@ class CreateFiles(_message.Message):
     SPILLS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     spills: _builtins.bool
     kill_priv: _builtins.bool
     """the flags of each commit"""
     pool: _builtins.int
-    room: _builtins.int
+    reserved_bytes: _builtins.int
     """as in CommitSlices, for all files together"""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewFile]: ...
@@ -2146,11 +2146,11 @@ class CreateFiles(_message.Message):
         spills: _builtins.bool = ...,
         kill_priv: _builtins.bool = ...,
         pool: _builtins.int = ...,
-        room: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "room", b"room", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "reserved_bytes", b"reserved_bytes", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3638,7 +3638,7 @@ class Notification(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     LOCK_GRANTED_FIELD_NUMBER: _builtins.int
     LIMITS_CHANGED_FIELD_NUMBER: _builtins.int
-    ROOM_WANTED_FIELD_NUMBER: _builtins.int
+    QUOTA_WANTED_FIELD_NUMBER: _builtins.int
     RECALL_FIELD_NUMBER: _builtins.int
     INVAL_DIRECTORY_FIELD_NUMBER: _builtins.int
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
@@ -3659,7 +3659,7 @@ class Notification(_message.Message):
     @_builtins.property
     def limits_changed(self) -> Global___LimitsChanged: ...
     @_builtins.property
-    def room_wanted(self) -> Global___RoomWanted: ...
+    def quota_wanted(self) -> Global___QuotaWanted: ...
     @_builtins.property
     def recall(self) -> Global___Recall: ...
     @_builtins.property
@@ -3674,16 +3674,16 @@ class Notification(_message.Message):
         members: Global___Members | None = ...,
         lock_granted: Global___LockGranted | None = ...,
         limits_changed: Global___LimitsChanged | None = ...,
-        room_wanted: Global___RoomWanted | None = ...,
+        quota_wanted: Global___QuotaWanted | None = ...,
         recall: Global___Recall | None = ...,
         inval_directory: Global___InvalDirectory | None = ...,
         group_changed: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "recall", b"recall", "room_wanted", b"room_wanted", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "recall", b"recall", "room_wanted", b"room_wanted", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "room_wanted", "recall", "inval_directory", "group_changed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "recall", "inval_directory", "group_changed"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3816,7 +3816,7 @@ class LimitsChanged(_message.Message):
 Global___LimitsChanged: _TypeAlias = LimitsChanged  # noqa: Y015
 
 @_typing.final
-class RoomWanted(_message.Message):
+class QuotaWanted(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
@@ -3832,7 +3832,7 @@ class RoomWanted(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RoomWanted: _TypeAlias = RoomWanted  # noqa: Y015
+Global___QuotaWanted: _TypeAlias = QuotaWanted  # noqa: Y015
 
 @_typing.final
 class InvalDirectory(_message.Message):

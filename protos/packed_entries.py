@@ -21,14 +21,14 @@ def pack(encoded: bytes) -> bytes:
 
 def unpack(response: meta_pb2.Response) -> None:
     """Replace `packed_entries` by `entries`. If they are damaged or too large, the response becomes the error EIO."""
-    parts, room = list(response.packed_entries), SERVER_FRAME_BYTES_MAX
+    parts, remaining = list(response.packed_entries), SERVER_FRAME_BYTES_MAX
     response.ClearField("packed_entries")
     try:
         for part in parts:
             inflater = zlib.decompressobj()
-            encoded = inflater.decompress(part, room + 1)
-            room -= len(encoded)
-            if room < 0 or not inflater.eof:
+            encoded = inflater.decompress(part, remaining + 1)
+            remaining -= len(encoded)
+            if remaining < 0 or not inflater.eof:
                 raise DecodeError
             response.MergeFromString(encoded)
     except (zlib.error, DecodeError):

@@ -270,12 +270,12 @@ class LocalReplicator:
             wal.reserve()
 
     def _take_batch(self) -> tuple[list[_Proposal], int]:
-        waiting, room = self._queue, self._options.batch_bytes_max
+        waiting, remaining = self._queue, self._options.batch_bytes_max
         batch: list[_Proposal] = []
         size = 0
         while waiting and len(batch) < self._options.batch_entries_max:
             more = record_size(len(waiting[0].payload))
-            if batch and size + more > room:
+            if batch and size + more > remaining:
                 break
             batch.append(waiting.popleft())
             size += more

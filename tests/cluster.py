@@ -129,11 +129,13 @@ class Cluster:
         self.home = home
         self.learners = learners
         self.groups = groups
-        room = groups + (groups > 1)
+        groups_max = groups + (groups > 1)
         self.store = store or f"file://{home}/objects"
         self.founded = count > 1 or plan is not None
         self.plan = plan or (
-            (local_plan.load(home) or local_plan.make_cluster(home, count, room)) if self.founded else _one_server(home, room)
+            (local_plan.load(home) or local_plan.make_cluster(home, count, groups_max))
+            if self.founded
+            else _one_server(home, groups_max)
         )
         self.env = {**os.environ, **(self.plan.client_env if self.founded else {}), **(env or {})}
         # Sessions end soon; but among several nodes, one that was killed may take a while on a busy machine.

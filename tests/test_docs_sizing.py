@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from keelfs.metaserver.backup.rehearsals import ROOM_FACTOR
+from keelfs.metaserver.backup.rehearsals import SPACE_FACTOR
 from keelfs.raft.membership import MEMBERS_MAX
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -39,7 +39,7 @@ def test_the_rows_follow_the_rules() -> None:
 
 def test_the_disks_leave_room_for_a_rehearsal() -> None:
     for _, state, _, _, disk in ROWS:
-        assert disk - state - stated("N GiB for the log") > ROOM_FACTOR * state + 1
+        assert disk - state - stated("N GiB for the log") > SPACE_FACTOR * state + 1
 
 
 def test_the_rows_for_raft_groups_multiply_the_largest_one() -> None:

@@ -454,7 +454,7 @@ WORST: Final[dict[str, Row]] = {
     ),
     "readdir": _readdir,
     "resolve": _once("resolve", _resolve),
-    "reserve_room": _each("reserve_room", lambda _, ino: {"ino": ino, "least": 1, "wanted": 1 << 20}),
+    "reserve_quota": _each("reserve_quota", lambda _, ino: {"ino": ino, "least": 1, "wanted": 1 << 20}),
     "create": _creating("create", mode=0o644),
     "mkdir": _creating("mkdir", mode=0o755),
     "mknod": _creating("mknod", mode=0o010644),
@@ -516,7 +516,7 @@ WORST: Final[dict[str, Row]] = {
 
 WITHOUT_ROW: Final = {
     "no client can make their input large": (
-        *("confirm", "await_heard", "return_room", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
+        *("confirm", "await_heard", "return_quota", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
         *("Admin.NoteStall", "report_owner", "SkipNumbers", "Admin.GetBackups", "Admin.NoteRehearsal", "NoteRehearsal"),

@@ -264,7 +264,7 @@ class Copies:
 
         def measure() -> None:
             try:
-                self._free_bytes = self._directory.room_bytes(self._limits.free_share)
+                self._free_bytes = self._directory.available_bytes(self._limits.free_share)
             except OSError:
                 self._free_bytes = 0
 

@@ -54,7 +54,7 @@ _AGAIN_S: Final = 0.002
 _log = get_logger(__name__)
 
 
-class _NoRoom(FsError):
+class _NoSpace(FsError):
     """The copy has the file's bytes up to its own end, but must not grow."""
 
 
@@ -282,7 +282,7 @@ class Copy:
         finally:
             self._missing += left
         if not fits:
-            raise _NoRoom(errno.ENOSPC, "the file has outgrown its copy; raise --passthrough, or free space on the disk")
+            raise _NoSpace(errno.ENOSPC, "the file has outgrown its copy; raise --passthrough, or free space on the disk")
         if local.size < layout.size:
             await self._parts.in_thread(partial(local.resize, layout.size))
         if not (self._unstored or self._missing) and self.record.digest == CHANGING:
@@ -307,7 +307,7 @@ class Copy:
 
     async def _round_within(self) -> None:
         """A round for the bytes that the copy has room for. No mapping can write to the others."""
-        with contextlib.suppress(_NoRoom):
+        with contextlib.suppress(_NoSpace):
             await self._round()
 
     async def _expose(self) -> None:

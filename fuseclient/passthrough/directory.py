@@ -41,7 +41,7 @@ class CopyDirectory:
             self._lock.callback(os.close, fd)
             fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
-    def room_bytes(self, free_share: float) -> int:
+    def available_bytes(self, free_share: float) -> int:
         """How much may be written, if this share of the disk is to stay free. Raises OSError."""
         if not self.path.exists():  # somebody has emptied the cache directory
             self.renew()

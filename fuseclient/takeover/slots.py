@@ -97,12 +97,12 @@ class Slots:
                     self._free[size].append(at)
         return sorted(records, key=lambda record: record.order)
 
-    def _read(self, at: int, room: int) -> Record:
+    def _read(self, at: int, capacity: int) -> Record:
         checksum, order, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
         start = at + _HEAD_AT
-        checked = self._map[start : start + min(head_bytes + min(data_bytes, _CHECKED_BYTES), room)]
+        checked = self._map[start : start + min(head_bytes + min(data_bytes, _CHECKED_BYTES), capacity)]
         kind = self._map[at]
-        if _HEAD_AT + head_bytes + data_bytes > room or crc32(checked, (kind + order + data_bytes) % _PRIME) != checksum:
+        if _HEAD_AT + head_bytes + data_bytes > capacity or crc32(checked, (kind + order + data_bytes) % _PRIME) != checksum:
             raise Damaged(f"the record at byte {at} has a wrong checksum")
         return Record(at, kind, order, checked[:head_bytes])
 

@@ -64,12 +64,12 @@ def tear_log(data: Path, rng: random.Random) -> int:
         return 0
     segments = recover(disk, str(data / "wal"), identity.owner).segments
     last = segments[-1]
-    path, start, room, before = Path(last.path), last.end, last.size - last.end, last.index_last
+    path, start, available, before = Path(last.path), last.end, last.size - last.end, last.index_last
     entries = [Entry(before + 1 + at, last.term_last, rng.randbytes(rng.randint(1, 6000))) for at in range(rng.randint(1, 4))]
     written, offsets = encode_batch(last.tag, entries, before)
     for segment in segments:
         segment.close(disk)
-    if len(written) > room:
+    if len(written) > available:
         return 0
     first_end = start + (offsets[1] if len(offsets) > 1 else len(written))
     sectors = range(start // _SECTOR, (start + len(written) - 1) // _SECTOR + 1)

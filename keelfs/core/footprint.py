@@ -23,7 +23,7 @@ from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
 
-#: Under a quota, a mount's unanswered changes cost at most this much. The leader keeps that room free for each holder.
+#: Under a quota, a mount's unanswered changes cost at most this much. The leader keeps that headroom free for each holder.
 WINDOW_BYTES: Final = 64 << 20
 #: Every change costs at least this much, which covers rounding and the directories that the trash may need.
 CHANGE_BYTES: Final = 16 << 10

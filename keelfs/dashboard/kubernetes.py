@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
-#: A write fails before the last byte is used, so a limit counts as reached with less room than this, and than 1%.
-_ROOM_BYTES: Final = 64 << 20
+#: A write fails before the last byte is used, so a limit counts as reached with less free space than this, and than 1%.
+_FREE_BYTES_MIN: Final = 64 << 20
 _MOUNT: Final = re.compile(r"The mount ([a-z0-9-]+):/\S*( of claim \S+)?")  # how the leader begins a hint about one
 _PATIENCE_S: Final = 0.7  # of the other pages, which must not wait for a slow Kubernetes
 _LIMITS_S: Final = 3.0  # the page must also work while the servers are away
@@ -130,7 +130,7 @@ async def _survey(visit: Visit, observer: Observer) -> tuple[Survey, dict[str, s
 
 def limit_of(told: pb.Limit) -> Limit:
     """Without the figures, so that a survey stays valid while they change."""
-    lacks_bytes = told.bytes_max > 0 and told.bytes_max - told.bytes <= min(_ROOM_BYTES, told.bytes_max // 100)
+    lacks_bytes = told.bytes_max > 0 and told.bytes_max - told.bytes <= min(_FREE_BYTES_MIN, told.bytes_max // 100)
     lacks_inodes = 0 < told.inodes_max <= told.inodes
     shares = [used / most if most else 0 for used, most in ((told.bytes, told.bytes_max), (told.inodes, told.inodes_max))]
     unit = "bytes" if lacks_bytes or shares[0] >= shares[1] else "inodes"

@@ -162,9 +162,9 @@ def encode(
     block: BlockId,
     compression: Compression = Compression.NONE,
     data_key: bytes | None = None,
-    room: memoryview | None = None,
+    backing: memoryview | None = None,
 ) -> memoryview:
-    """The object. Each call with a key gives other bytes. `room`: a buffer that begins with the payload, and has space for a
+    """The object. Each call with a key gives other bytes. `backing`: a buffer that begins with the payload, and has space for a
     trailer after it. A plain object is then made there, without a copy."""
     size = len(payload)
     if size != block.size:
@@ -177,8 +177,8 @@ def encode(
     flags |= 0 if data_key is None else _ENCRYPTED
     lengths = [len(segment) + (0 if data_key is None else TAG_BYTES) for segment in segments]
     starts, wrapped_key = [0, *accumulate(lengths)], b""
-    is_in_place = room is not None and not flags
-    data = room if room is not None and is_in_place else buffers.allocate(starts[-1] + trailer_bytes(size, flags))
+    is_in_place = backing is not None and not flags
+    data = backing if backing is not None and is_in_place else buffers.allocate(starts[-1] + trailer_bytes(size, flags))
     stored = [data[start:end] for start, end in pairwise(starts)]
     if data_key is not None:
         key = cipher.new_key()

@@ -42,12 +42,12 @@ class Codec:
         """Whether a block needs no key."""
         return self.key_of(block_id) is None
 
-    def encode(self, payload: Buffer, block_id: BlockId, room: memoryview | None = None) -> memoryview:
-        """The object. `room`: see block.encode."""
+    def encode(self, payload: Buffer, block_id: BlockId, backing: memoryview | None = None) -> memoryview:
+        """The object. `backing`: see block.encode."""
         key = self.key_of(block_id)
         if key is None and self.is_encrypted:
             raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")
-        return block.encode(payload, block_id, self.compression or Compression.NONE, key, room)
+        return block.encode(payload, block_id, self.compression or Compression.NONE, key, backing)
 
     def decode(self, data: Buffer, block_id: BlockId) -> memoryview:
         """The verified payload of a whole object. It may be a view of `data`."""

@@ -96,12 +96,12 @@ class Directories:
 
     def _follow(self, volume: int, ino: int) -> None:
         """Follow a directory and those above it. If there is too little room, the upper ones matter more."""
-        room = min(FOLLOWED_MAX - len(self._followed), FOLLOWED_PER_VOLUME_MAX - self._counts[volume])
-        if room <= 0:
+        remaining = min(FOLLOWED_MAX - len(self._followed), FOLLOWED_PER_VOLUME_MAX - self._counts[volume])
+        if remaining <= 0:
             return
         with contextlib.suppress(CorruptState):  # it is gone already, or damaged; an observer must not fail
             new = takewhile(lambda one: one[0] not in self._followed, quotas.above(self._txn, ino))
-            for number, held in list(islice(new, _LEVELS_MAX))[-room:]:
+            for number, held in list(islice(new, _LEVELS_MAX))[-remaining:]:
                 self._followed[number] = _Followed(volume, deque([_reading(held)], self._slots))
                 self._counts[volume] += 1
 

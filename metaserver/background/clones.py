@@ -224,7 +224,7 @@ class Clones:
                 async with self._source(top) as source:
                     if source is not None:
                         if tight:
-                            await self._require_room(clone, source, op.cred)
+                            await self._require_space(clone, source, op.cred)
                         await self._copy(clone, source, op.cred)
                         return await self._place(clone)
             return Result(errno.EAGAIN, "the source keeps moving between directories; try again")
@@ -245,7 +245,7 @@ class Clones:
             then = view.inode(top.ino)
             yield _Source(view, top.ino) if then is not None and _directory_for(view, then) == directory else None
 
-    async def _require_room(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
+    async def _require_space(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
         total = Cost(0)
         async for size in paced(clone_admission.exact(source.pieces(cred))):
             source.top()

@@ -3,7 +3,7 @@
 It runs in small steps with long pauses, so that it does not delay requests. It finds
  - accounts above a soft limit, for `keelfs status` and the log. Requests report these accounts with their current values;
  - the fullest quota of each kind, for metrics and hints, and the directories that are nearly full, for the dashboard;
- - whether anything has a limit on bytes. If nothing has, clients need not reserve room (quota_reservations.py);
+ - whether anything has a limit on bytes. If nothing has, clients need not reserve quota (quota_reservations.py);
  - whether anything has a limit at all, and whether a user or group has one. Leases depend on both (metaserver/lease/).
 """
 

@@ -1,7 +1,7 @@
 """Sums up what snapshots keep, and stops them from filling the reserve of a disk that is nearly full.
 
 Such a disk still admits removals, because they usually free space. But a removal from a snapshot's tree saves the inode, and
-the metadata grows. So during a shortage, snapshots may take only a part of the room that was left when it began.
+the metadata grows. So during a shortage, snapshots may take only a part of the space that was left when it began.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.writes import Writes
 
 INTERVAL_S: Final = 0.5
-#: One more inode may be saved for so many bytes of room. It takes about a quarter of them.
-_ROOM_PER_INODE: Final = 4096
+#: One more inode may be saved for so many bytes of free space. It takes about a quarter of them.
+_BYTES_PER_INODE: Final = 4096
 
 
 async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
@@ -35,14 +35,14 @@ async def kept(txn: ReadTxn, volume: int = 0) -> Usage:
     return total
 
 
-async def protect_reserve(txn: ReadTxn, writes: Writes, room_bytes: Callable[[], int]) -> None:
-    """Set `writes.may_save` until cancelled. `room_bytes`: what is left of the reserve."""
+async def protect_reserve(txn: ReadTxn, writes: Writes, available_bytes: Callable[[], int]) -> None:
+    """Set `writes.may_save` until cancelled. `available_bytes`: what is left of the reserve."""
     allowed: int | None = None
     while True:
         if writes.space_short is None:
             allowed, writes.may_save = None, True
         else:
             saved = (await kept(txn)).inodes
-            allowed = saved + room_bytes() // _ROOM_PER_INODE if allowed is None else allowed
+            allowed = saved + available_bytes() // _BYTES_PER_INODE if allowed is None else allowed
             writes.may_save = saved <= allowed
         await asyncio.sleep(INTERVAL_S)

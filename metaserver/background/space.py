@@ -58,7 +58,7 @@ class SpaceWatch:
             self.reason = reason
             self._report(reason)
 
-    def room_bytes(self) -> int:
+    def available_bytes(self) -> int:
         """What is left of the reserve."""
         return 0 if self._store_full() else min(self._free(), self._reserve_bytes)
 

@@ -54,7 +54,7 @@ class Sweeper:
         pace: Callable[[], Awaitable[None]] | None = None,
         may_remove: Callable[[int], bool] = lambda volume: True,
     ) -> None:
-        """`interval_s`: how often the trash is checked. `pace` returns when the store has room to spare: removing inodes is
+        """`interval_s`: how often the trash is checked. `pace` returns when the store has capacity to spare: removing inodes is
         faster than writing the changes to disk, and clients would have to wait for that. `may_remove`: whether the
         open files of a volume are known."""
         self._may_remove = may_remove

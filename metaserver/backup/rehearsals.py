@@ -22,7 +22,7 @@ SOON_S: Final = 600.0
 #: The pause after a rehearsal is at least this many times as long as the rehearsal.
 PAUSE_FACTOR: Final = 20
 #: The free space that a rehearsal needs, in sizes of the state: for the copy, its growth, and the files of fsck.
-ROOM_FACTOR: Final = 2
+SPACE_FACTOR: Final = 2
 #: After a failure, the next rehearsal comes this many times sooner.
 _SOONER: Final = 8
 DIRECTORY: Final = "rehearsal"
@@ -54,7 +54,7 @@ class Rehearsals:
         """Returns why there is no result, or ""."""
         config = self._resources.config
         directory, before = config.data_dir / DIRECTORY, backups.rehearsal(self._resources.store)
-        needed = ROOM_FACTOR * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes
+        needed = SPACE_FACTOR * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes
         if shutil.disk_usage(config.data_dir).free < needed:
             return f"{config.data_dir} has no room for a copy of the state; run `keelfs backup verify` on another machine"
         command = (*config.rehearsal_command, "--admin", self._resources.own_admin())

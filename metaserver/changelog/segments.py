@@ -134,7 +134,7 @@ class Segments:
                     raise
                 # There may be room for the head of a new file and for no record: that is tried once.
                 is_empty = not any(one.blocks for one in self.all)
-                if (is_empty and was_empty) or not self._give_room():
+                if (is_empty and was_empty) or not self._free_space():
                     _log.error("the disk is full: new changelog records are dropped", after=before.index)
                     return
                 was_empty = is_empty
@@ -252,7 +252,7 @@ class Segments:
             self._disk.close(fd)
         self.all = (*self.all[:-1], segment._replace(blocks=tuple(placed)))
 
-    def _give_room(self) -> bool:
+    def _free_space(self) -> bool:
         """Remove the oldest file. False when there is none."""
         if not self.all:
             return False

@@ -117,13 +117,13 @@ class LeaderAuthority(Authority):
             return []  # the service deletes them
         return self.background.deletes.claim(session.id, session.volume, limit, name_of(session.identity))
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
         least, seq = asked.least, asked.commit
         if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
             least = 0  # the state has charged that commit
         return self.tables.reservations.reserve(session.id, inode, least, asked.wanted, renews=asked.renews)
 
-    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)
 
     def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:

@@ -242,7 +242,9 @@ class LeaderState(ServingState, WriteConditions):
         )
         self._tasks.every(space.INTERVAL_S, "space", watch.look)
         watch.look()
-        self._tasks.start("reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, watch.room_bytes))
+        self._tasks.start(
+            "reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, watch.available_bytes)
+        )
 
     def announce_members(self) -> None:
         self.tables.streams.announce_members(self._resources.addresses(), len(self.sessions))

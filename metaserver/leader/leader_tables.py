@@ -36,7 +36,7 @@ class LeaderTables(SessionTables):
         live = self.sessions.get(session)
         if live is None or live.stream is None:
             return False
-        live.stream.notify(meta_pb2.Notification(room_wanted=meta_pb2.RoomWanted(pool=pool)))
+        live.stream.notify(meta_pb2.Notification(quota_wanted=meta_pb2.QuotaWanted(pool=pool)))
         return True
 
     def announce_limits(self, volume: int, limited: bool) -> None:

@@ -115,7 +115,7 @@ class Admission:
         if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
             return False
         # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
-        grace = [] if kind == "reserve_room" and message.renews else table.grace(stream.volume, stream.session)
+        grace = [] if kind == "reserve_quota" and message.renews else table.grace(stream.volume, stream.session)
         # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
         # are awaited only once, or busy leaseholders would hold the request back forever.
         wanted = grace or self._in_the_way(stream.session, kind, message)

@@ -73,7 +73,7 @@ class Headroom:
         txn = self._txn
         living = (ino for ino in directories if txn.get(keys.tree(ino)) is not None)
         found = [keys.tree(number) for number, _ in quotas.limits_above(txn, living)]
-        if txn.get(keys.ledger(volume)) is not None and quotas.room_of_volume(txn, volume) != (None, None):
+        if txn.get(keys.ledger(volume)) is not None and quotas.headroom_of_volume(txn, volume) != (None, None):
             found.append(keys.ledger(volume))
         return tuple(found)
 

@@ -40,7 +40,7 @@ from keelfs.raft.errors import ReplicationError
 #: Requests answered here. An `open` is also sent to the source, which must not reap the file.
 HERE: Final = requests_with(Depends.INODE) | requests_with(Depends.STATE)
 #: Notifications of the source that this node cannot generate itself.
-_PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "room_wanted"))
+_PASSED_ON: Final = frozenset(("session_expired", "deletes_waiting", "lock_granted", "limits_changed", "quota_wanted"))
 
 #: How long a read with strong consistency waits for the source's state.
 CONFIRM_S: Final = 10.0

@@ -263,10 +263,10 @@ class _Connection(asyncio.Protocol):
                 self._become_link()
             elif self._held[0].startswith(_STANDBY_TAG):
                 self._stand_by()
-            elif self._has_room():
+            elif self._has_capacity():
                 self._wait(self._attach(self._held[0]))
         else:
-            self._has_room()
+            self._has_capacity()
 
     def _become_link(self) -> None:
         downlinks = self._port.proxying.downlinks() if self._port.proxying is not None else None
@@ -292,7 +292,7 @@ class _Connection(asyncio.Protocol):
         self._transport.write(self._greeting() + framed(_STANDS_BY.frame()))
         self._hold()
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         """Count the memory of an opening, and end it if the port has too much."""
         self._count_held()
         if self._held_bytes + self._deframer.held_bytes > _ATTACH_BYTES:

@@ -16,9 +16,9 @@ from typing import Final
 
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.metaserver.store.disk_space import fills_disk
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.metaserver.store.room import fills_disk
 
 _NICER: Final = 10  # so that the server seldom waits for this process's time slice, and a busy node still finishes a dump
 _LOOK_S: Final = 0.5

@@ -199,8 +199,8 @@ class Attachments:
         most = 0 if budget.is_admin else session_limits.of_name(policy, caller.name, self._sessions.sessions_max)
         is_exempt = is_small and attach.session not in self._resuming and self._knows_secret(attach)
         if most and not (
-            (is_exempt or budget.has_room(lambda one: one.attaching, ATTACHING_MAX))
-            and budget.has_room(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
+            (is_exempt or budget.has_capacity(lambda one: one.attaching, ATTACHING_MAX))
+            and budget.has_capacity(lambda one: one.attaching + len(one.streams), 2 * most + SPARE_STREAMS)
         ):
             raise AttachRefused(_TOO_OFTEN)
         for one in budget.levels:

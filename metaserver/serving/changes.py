@@ -221,8 +221,8 @@ class LoggedChanges:
             raw = wire.without_padding(request, kind)
             weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
         done = partial(self._answer, stream, request.id, item, weight)
-        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).room:
-            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.room)
+        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).reserved_bytes:
+            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
         stream.lane.begin_write(weight)
         if type(op) is Clone:

@@ -156,8 +156,8 @@ class ListingPages:
             response.MergeFromString(page.encoded)
             response.eof = page.eof
             return page.linked, len(page.encoded)
-        pages, room = [page], min(packed_limit, PACKED_MAX) - page.count
-        while not pages[-1].eof and room >= key.limit:
+        pages, remaining = [page], min(packed_limit, PACKED_MAX) - page.count
+        while not pages[-1].eof and remaining >= key.limit:
             following = key._replace(after=pages[-1].last)
             page = self._kept(following, hidden_among)
             if page is None and was_kept:  # mounts that read in step never find the next page kept; one read for each request
@@ -167,7 +167,7 @@ class ListingPages:
             if page is None:
                 break
             pages.append(page)
-            room -= page.count
+            remaining -= page.count
         response.packed_entries.extend([one.packed for one in pages])
         response.eof = pages[-1].eof
         return [ino for one in pages for ino in one.linked], sum([len(one.packed) for one in pages])

@@ -74,11 +74,11 @@ class Authority:
     def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
         """See Reservations.reserve."""
         return 0, 0
 
-    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         """See Reservations.give_back."""
 
     def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
@@ -381,16 +381,16 @@ def _lock_wait(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2
     stream.frame.responses.add(id=r.id, count=int(waits))
 
 
-def _reserve_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.reserve_room
+def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    m = r.reserve_quota
     _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
     pool, granted = query.authority.reserve(session, inode, m)
     stream.frame.responses.add(id=r.id, first=pool, count=granted)
 
 
-def _return_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.authority.give_back(session, r.return_room)
+def _return_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.authority.give_back(session, r.return_quota)
     stream.frame.responses.add(id=r.id)
 
 

@@ -1,16 +1,16 @@
-"""Quota reservations: room below byte limits, granted to sessions for data that is written but not committed yet. They are kept
+"""Quota reservations: space below byte limits, granted to sessions for data that is written but not committed yet. They are kept
 in the leader's memory only.
 
-A client buffers data and commits it later. Where a limit applies, it first reserves room, in pieces larger than it needs now,
+A client buffers data and commits it later. Where a limit applies, it first reserves quota, in pieces larger than it needs now,
 so that write(2) can refuse data that would not fit. The state machine still checks every commit, so limits hold without
 reservations; these only make refusals early.
 
 Rules
- - A pool is the room that a session holds below one set of limited accounts. A grant must fit into each account in addition to
+ - A pool is the quota that a session holds below one set of limited accounts. A grant must fit into each account in addition to
    its usage and all other grants. Close to a limit, grants are small.
  - A commit says how much of a pool it uses. That amount leaves the pool in the same step in which the state charges the data,
    so no byte is counted twice or free in between.
- - No request is refused while other sessions may hold unused room. They are asked to return it, and the requester tries again.
+ - No request is refused while other sessions may hold unused quota. They are asked to return it, and the requester tries again.
    A pool counts as in use if its session has just confirmed that or cannot be reached.
  - A session that reconnects on another stream starts without reservations and requests them again. Those renewals do not
    wait for a new leader's grace period, so they precede all new reservations.
@@ -34,11 +34,11 @@ from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 
-#: Beyond what it needs now, a session gets at most this fraction (1/SHARE) of the free room.
+#: Beyond what it needs now, a session gets at most this fraction (1/SHARE) of the free quota.
 SHARE: Final = 4
 #: How long a pool counts as in use after its session has confirmed that.
 CONFIRMED_S: Final = 0.5
-#: How long to wait for a session to return room.
+#: How long to wait for a session to return quota.
 SILENT_S: Final = 3.0
 REQUEST_MAX: Final = 1 << 40
 
@@ -49,7 +49,7 @@ Accounts = tuple[tuple[bytes, int], ...]
 
 @dataclass(eq=False, slots=True)
 class Pool:
-    """Room granted to one session. `accounts`: the keys of the accounts whose limits apply, each with the number of times that
+    """Quota granted to one session. `accounts`: the keys of the accounts whose limits apply, each with the number of times that
     it is charged for a byte."""
 
     number: int
@@ -57,7 +57,7 @@ class Pool:
     accounts: Accounts
     held: int = 0
     grants: int = 0
-    asked_s: float | None = None  # when the session was asked to return unused room; None: not since it last did
+    asked_s: float | None = None  # when the session was asked to return unused quota; None: not since it last did
     confirmed_s: float = -math.inf
 
 
@@ -121,8 +121,8 @@ class Reservations:
     # --- requests of sessions ---
 
     def reserve(self, session: int, inode: Inode, least: int, wanted: int, *, renews: bool = False) -> tuple[int, int]:
-        """Reserve room for a file's data. Returns the pool's number and the bytes granted; (0, 0) means that no limit applies.
-        Raises FsError: EAGAIN when other sessions were asked to return room, EDQUOT or ENOSPC when none is left. A
+        """Reserve quota for a file's data. Returns the pool's number and the bytes granted; (0, 0) means that no limit applies.
+        Raises FsError: EAGAIN when other sessions were asked to return quota, EDQUOT or ENOSPC when none is left. A
         renewal is never refused: it gets what is free."""
         bounds = quotas.byte_limits(self._txn, inode, self._clock_ns())
         if not bounds:
@@ -131,11 +131,11 @@ class Reservations:
         free = {key: (bound.left - self._held.get(key, 0)) // bound.times for key, bound in bounds.items()}
         least = charged(min(least, REQUEST_MAX))
         tightest = min(free, key=free.__getitem__)
-        room = max(free[tightest], 0)  # the pools may hold more than is left, for example of a lowered limit
+        available = max(free[tightest], 0)  # the pools may hold more than is left, for example of a lowered limit
         if renews:
-            least = wanted = min(least, room & -UNIT)
-        if room >= least:
-            more = min(max(wanted - least, 0), (room - least) // SHARE) & -UNIT
+            least = wanted = min(least, available & -UNIT)
+        if available >= least:
+            more = min(max(wanted - least, 0), (available - least) // SHARE) & -UNIT
             self._change(pool, least + more)
             pool.grants += 1
             if more:
@@ -143,15 +143,15 @@ class Reservations:
             return pool.number, least + more
         if self._others_may_return(pool, [key for key, left in free.items() if left < least]):
             raise FsError(errno.EAGAIN, "other mounts were asked to return unused reservations")
-        if room < UNIT:
+        if available < UNIT:
             number = errno.ENOSPC if tightest.startswith(keys.LEDGER) else errno.EDQUOT
             raise FsError(number, "a quota is exhausted, counting data that is being written")
-        self._change(pool, room & -UNIT)
+        self._change(pool, available & -UNIT)
         pool.grants += 1
-        return pool.number, room & -UNIT
+        return pool.number, available & -UNIT
 
     def give_back(self, session: int, number: int, size: int, grants: int) -> None:
-        """Return room of a session to its accounts. This also confirms that the rest of the grants it has seen is in use."""
+        """Return a session's quota to its accounts. This also confirms that the rest of the grants it has seen is in use."""
         pool = self._pools.get(number)
         if pool is None or pool.session != session:
             return  # from before the session reconnected
@@ -161,7 +161,7 @@ class Reservations:
             pool.confirmed_s = self._clock()
 
     def leaves_with(self, session: int, seq: int, number: int, size: int) -> None:
-        """Note that a commit in progress will take room out of a pool if it succeeds."""
+        """Note that a commit in progress will take quota out of a pool if it succeeds."""
         self._leaving[session, seq] = (number, size)
 
     def stays(self, session: int, seq: int) -> None:
@@ -191,7 +191,7 @@ class Reservations:
         }
 
     def _on_commit(self, item: Item, _: Result) -> None:
-        """Take the room of a commit out of its pool."""
+        """Take a commit's reservation out of its pool."""
         number, size = self._leaving.pop((item.session, item.seq), (0, 0))
         pool = self._pools.get(number)
         if pool is not None and pool.session == item.session:
@@ -225,8 +225,8 @@ class Reservations:
         """Whether the volume as a whole has a limit on bytes, or with `inodes` on either. False if the volume is gone."""
         if self._txn.get(keys.ledger(volume)) is None:
             return False
-        room = quotas.room_of_volume(self._txn, volume)
-        return room.bytes is not None or (inodes and room.inodes is not None)
+        headroom = quotas.headroom_of_volume(self._txn, volume)
+        return headroom.bytes is not None or (inodes and headroom.inodes is not None)
 
     def _pool(self, session: int, accounts: Accounts) -> Pool:
         mine = self._by_session.setdefault(session, {})
@@ -248,7 +248,7 @@ class Reservations:
                 self._held.pop(key, None)
 
     def _others_may_return(self, pool: Pool, accounts: Iterable[bytes]) -> bool:
-        """Ask the other sessions with room in these accounts to return what they do not use, except those that have just
+        """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have just
         confirmed their need. Returns whether to wait for answers."""
         now, waiting = self._clock(), False
         for other in {one for key in accounts for one in self._by_account[key]}:

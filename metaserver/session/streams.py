@@ -50,7 +50,7 @@ class Budget:
         """The identity's budget first, and this one last."""
         return (*self.above, self)
 
-    def has_room(self, used: Callable[[Budget], int], most: int) -> bool:
+    def has_capacity(self, used: Callable[[Budget], int], most: int) -> bool:
         """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
         identity, *parts = self.levels
         free = most - used(identity)

@@ -11,7 +11,7 @@ view          the state as of one index, while it goes on changing
 state_stream  the state as bytes: to be compared, and in images of a store without a file
 state_copy    the state as LMDB copies it: in state images
 spool         what checkpoints write while another process scans the state
-room          how much of the disk readers and copies may take
+disk_space    how much of the disk readers and copies may take
 incoming      another state, until it takes the place of this one
 marks         digests of key ranges at marked indexes
 memory_store  the twin without a disk, for tests and simulation

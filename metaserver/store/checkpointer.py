@@ -9,7 +9,7 @@ Rules
  - Above a hard limit the server delays new operations with `below_limit`.
  - A full disk (StoreFull) sets `full` but does not stop the server. The layers stay in memory, and each interval tries again
    with the newer changes merged in (files created and deleted meanwhile need no space any more). While `full` is set, the
-   server refuses operations that need space. Those that free space continue, and use the room between the soft and the hard
+   server refuses operations that need space. Those that free space continue, and use the space between the soft and the hard
    limit.
  - Data kept alongside the state (`beside`: the changelog) is durable before the state that it led to. So after a crash, no
    state lacks its history.

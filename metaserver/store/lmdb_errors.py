@@ -42,15 +42,15 @@ def translate(e: lmdb.Error, path: Path) -> Exception:
     if isinstance(e, _CORRUPT):
         return StoreCorrupt(f"{path}: not a readable LMDB file ({e})")
     code = getattr(e, "code", 0) or 0
-    if code == errno.EIO and not _has_room(path):
+    if code == errno.EIO and not _has_space(path):
         return StoreFull(f"{path}: {os.strerror(errno.ENOSPC)}")
     return _by_errno(code, f"{path}: {e}")
 
 
-def _has_room(path: Path) -> bool:
+def _has_space(path: Path) -> bool:
     """Whether the file system has free space, found by allocating some. LMDB reports an I/O error when the system wrote only a
     part, as happens on the last bytes of a disk or quota."""
-    probe = (path if path.is_dir() else path.parent) / "room.probe"
+    probe = (path if path.is_dir() else path.parent) / "space.probe"
     try:
         fd = os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:

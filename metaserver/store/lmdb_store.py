@@ -34,7 +34,7 @@ import lmdb
 
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.log import get_logger
-from keelfs.metaserver.store import data_file, record, room
+from keelfs.metaserver.store import data_file, disk_space, record
 from keelfs.metaserver.store.dense_writer import DenseWriter
 from keelfs.metaserver.store.errors import StoreBusy, StoreClosed, StoreCorrupt, StoreError, StoreMissing
 from keelfs.metaserver.store.incoming import IncomingFile
@@ -224,7 +224,7 @@ class LmdbStore:
         self._env.reader_check()  # LMDB keeps the transactions of killed processes for ever
         for reader in list(self._readers):
             grown = _file_bytes(self._env) - reader.file_bytes
-            if room.fills_disk(self._path, grown):
+            if disk_space.fills_disk(self._path, grown):
                 _log.warning("a long read of the state was ended, because the disk fills up; add space", grown_mib=grown >> 20)
                 reader.close()
 
@@ -368,11 +368,11 @@ class DiskReader:
         with self._lock, translated(self._path):
             self._require_open()
             size, done = _used_bytes(self._txn), 0
-            room.require_for_copy(self._path, size, done)
+            disk_space.require_for_copy(self._path, size, done)
             self._pipe = CopyPipe()
         with closing(self._pipe.pieces(self._copy_to)) as pieces, translated(self._path):
             for piece in pieces:
-                room.require_for_copy(self._path, size, done)
+                disk_space.require_for_copy(self._path, size, done)
                 yield piece
                 done += len(piece)
 

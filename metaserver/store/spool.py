@@ -19,8 +19,8 @@ from typing import Final
 
 from crc32c import crc32c
 
+from keelfs.metaserver.store.disk_space import fills_disk
 from keelfs.metaserver.store.pairs import Pair
-from keelfs.metaserver.store.room import fills_disk
 
 _NAME: Final = "spool"
 _HEAD: Final = struct.Struct(">QI")

@@ -27,20 +27,20 @@ class Batching:
         self.last = self.round = self.commit = 0  # the leader's at the last close: what every follower is sent
         self._timing = timing
         self._flow = flow
-        self._room = 0  # bytes until the batch is full
+        self._remaining = 0  # bytes until the batch is full
         self._old_at = -inf
         self._late_at = inf  # while the leader waits for the quorum
 
     def add(self, size: int) -> None:
         """The leader has appended an entry of `size` bytes."""
-        self._room -= size
+        self._remaining -= size
 
     def hurry(self) -> None:
         """Close the batch with the next flush."""
-        self._room = 0
+        self._remaining = 0
 
     def is_due(self, now: float) -> bool:
-        return self._room <= 0 or now >= self._old_at or now >= self._late_at
+        return self._remaining <= 0 or now >= self._old_at or now >= self._late_at
 
     def due_at(self, last: int) -> float:
         """When the batch must close if nothing else happens; `last` is the end of the log. Infinite if nothing is held back."""
@@ -49,7 +49,7 @@ class Batching:
     def close(self, now: float, last: int, round_: int, commit: int) -> None:
         """Release everything up to entry `last` and this round to all followers."""
         self.last, self.round, self.commit = last, round_, commit
-        self._room = self._flow.batch_bytes
+        self._remaining = self._flow.batch_bytes
         self._old_at = now + self._timing.batch_s
         self._late_at = inf
 

@@ -560,12 +560,12 @@ class RaftNode(Replication):
         raft_log, flow = self.raft_log, self.flow
         last = min(self.commit_index, raft_log.durable_index)
         while not self._installing and self.handed_index < last:
-            room = flow.handed_bytes - self._handed_total
+            remaining = flow.handed_bytes - self._handed_total
             count = flow.handed_entries - len(self._handed_bytes)
-            if room <= 0 or count <= 0:
+            if remaining <= 0 or count <= 0:
                 return
             stop = min(last, self.handed_index + count)
-            entries = raft_log.entries(self.handed_index + 1, min(room, flow.append_bytes), stop)
+            entries = raft_log.entries(self.handed_index + 1, min(remaining, flow.append_bytes), stop)
             handed = []
             for entry in entries:
                 size = record_size(len(entry.payload))

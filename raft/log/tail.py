@@ -49,9 +49,9 @@ class Tail:
         """Entries `first`..`last`, which must be here: as many as take `bytes_max` in a log, but at least one."""
         shift = self._gone - self._first
         start, stop = first + shift, last + shift + 1
-        entries, room = self._entries, bytes_max
+        entries, remaining = self._entries, bytes_max
         at = start
-        while at < stop and (room := room - record_size(len(entries[at].payload))) >= 0:
+        while at < stop and (remaining := remaining - record_size(len(entries[at].payload))) >= 0:
             at += 1
         return tuple(entries[start : max(at, start + 1)])
 

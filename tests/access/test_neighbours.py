@@ -67,7 +67,7 @@ async def recalls(holder: Intruder) -> list[int]:
     return [one.recall.ino for one in notes if one.HasField("recall")]
 
 
-# --- room ---
+# --- quota ---
 
 
 async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: Street) -> None:
@@ -77,7 +77,7 @@ async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: St
 
 
 @pytest.mark.parametrize("step", [500 * MIB, 20 * MIB])
-async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: int) -> None:
+async def test_a_journal_cannot_take_the_quota_of_another(street: Street, step: int) -> None:
     await street.limit(street.admin.root, 501 * MIB)
     await lease(street.bob, street.hostile)
     at = 0
@@ -107,7 +107,7 @@ async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_excee
 
 
 @pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])
-async def test_a_journal_cannot_take_the_room_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
+async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
     eve, own = street.hostile, street.own
     ino_of(await street.admin.change(fallocate=pb.Fallocate(ino=own.file, length=450 * MIB)))
     await street.site.apply(ops.SetQuota(street.admin.attached.volume_id, ops.QUOTA_USER, 7, Limits(bytes=500 * MIB)))

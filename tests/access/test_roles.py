@@ -197,10 +197,10 @@ async def test_one_name_cannot_take_all_streams(site):
         await other.ok("Changelog.Stat")
         streams[0].cancel()
 
-        async def has_room():
+        async def has_capacity():
             return not isinstance(await call("Changelog.Stat"), Failure)
 
-        await until(has_room)
+        await until(has_capacity)
 
 
 async def test_a_node_catches_up_before_it_denies_and_gives_its_status_without_a_majority(site, monkeypatch):

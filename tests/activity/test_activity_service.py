@@ -167,16 +167,16 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
         await site.admin.make_volume(capacity_inodes=26)
         await site.grant("operator", Role.OPERATOR)
         peer = await site.admin.peer()
-        claim, plain, roomier = [await mkdir(peer, name) for name in (b"secret-claim", b"secret-plain", b"roomier")]
+        claim, plain, emptier = [await mkdir(peer, name) for name in (b"secret-claim", b"secret-plain", b"emptier")]
         inner = await mkdir(peer, b"inner", claim)
         for ino, mark in ((claim, b"pvc-1"), (inner, b"copied"), (plain, b"`rm -r`")):
             await peer.change(setxattr=meta_pb2.SetXattr(ino=ino, name=claims.MARK, value=mark))
         for number in range(9):
             await peer.create(b"%d" % number, inner)
-            await peer.create(b"%d" % number, roomier)
+            await peer.create(b"%d" % number, emptier)
         await write(peer, plain, 1 << 20)
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
-            for ino, limit in ((roomier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
+            for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
                 await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": ino}, **limit)
             await site.server.leader_state.background.limit_survey.look()
             seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")

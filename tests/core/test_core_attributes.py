@@ -56,7 +56,7 @@ def test_only_a_truncation_or_chown_of_a_file_removes_its_capabilities(make: str
     assert script.run("getxattr /x security.capability") == ("c" if keeps else "ENODATA")
 
 
-def test_clearing_privileges_alone_gives_back_the_room_of_the_capabilities() -> None:
+def test_clearing_privileges_alone_gives_back_the_space_of_the_capabilities() -> None:
     script = after("create /f 0755; setxattr /f security.capability c*20000")
     script.setattr("/f", SetAttrValid.KILL_SUIDGID)
     assert script.run("listxattr /f") == "none"

@@ -77,9 +77,9 @@ def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(bytes=4096))).errno
     assert quotas.gauges(world.txn, top)[1].total == INODES_FREE + 1
-    for parent, room, refusal in ((top.ino, INODES_FREE + 1, errno.EDQUOT), (world.root, 7, errno.ENOSPC)):
-        items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(room + 1)]
-        assert [one.errno for one in world.apply(*items)] == [0] * room + [refusal]
+    for parent, capacity, refusal in ((top.ino, INODES_FREE + 1, errno.EDQUOT), (world.root, 7, errno.ENOSPC)):
+        items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(capacity + 1)]
+        assert [one.errno for one in world.apply(*items)] == [0] * capacity + [refusal]
     assert invariants.check(world.txn) == []
 
 

@@ -14,11 +14,11 @@ from keelfs.core.data.extents import Held
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import CHUNK_BYTES, Extent
 
-ROOM = 120
+AREA = 120
 CHANGES = st.lists(
     st.tuples(
         st.sampled_from(["lay", "lay", "lay", "hole", "truncate"]),
-        st.integers(0, ROOM - 1),
+        st.integers(0, AREA - 1),
         st.integers(1, 40),
         st.integers(0, 5),
         st.booleans(),

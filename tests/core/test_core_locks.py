@@ -105,7 +105,7 @@ def test_damaged_locks_are_noticed(value: bytes) -> None:
 # --- in the state
 
 
-class Room(World):
+class LockWorld(World):
     """A file, and sessions that lock it."""
 
     def __init__(self) -> None:
@@ -138,23 +138,23 @@ class Room(World):
 
 
 def test_a_lock_is_refused_while_another_owner_has_it() -> None:
-    room = Room()
-    second = room.open_session()
-    _, taken = room.lock(room.session, 1)
+    world = LockWorld()
+    second = world.open_session()
+    _, taken = world.lock(world.session, 1)
     assert (taken.errno, taken.count) == (0, 0)
     assert taken.inode is not None
-    assert taken.inode.ino == room.file
-    assert room.lock(room.session, 2)[1].errno == errno.EAGAIN
-    assert room.lock(second, 1)[1].errno == errno.EAGAIN, "the same number of another session is another owner"
-    assert room.lock(room.session, 1, F_RDLCK)[1].errno == 0
-    assert room.lock(second, 1, F_RDLCK)[1].errno == 0
+    assert taken.inode.ino == world.file
+    assert world.lock(world.session, 2)[1].errno == errno.EAGAIN
+    assert world.lock(second, 1)[1].errno == errno.EAGAIN, "the same number of another session is another owner"
+    assert world.lock(world.session, 1, F_RDLCK)[1].errno == 0
+    assert world.lock(second, 1, F_RDLCK)[1].errno == 0
 
 
 def test_record_locks_and_flock_do_not_meet() -> None:
-    room = Room()
-    room.lock(room.session, 1)
-    assert room.lock(room.session, 2, kind=LOCK_FLOCK)[1].errno == 0
-    assert room.lock(room.session, 3, kind=LOCK_FLOCK)[1].errno == errno.EAGAIN
+    world = LockWorld()
+    world.lock(world.session, 1)
+    assert world.lock(world.session, 2, kind=LOCK_FLOCK)[1].errno == 0
+    assert world.lock(world.session, 3, kind=LOCK_FLOCK)[1].errno == errno.EAGAIN
 
 
 @pytest.mark.parametrize(
@@ -167,13 +167,13 @@ def test_record_locks_and_flock_do_not_meet() -> None:
     ],
 )
 def test_what_is_no_lock_is_refused(op: e.SetLock) -> None:
-    room = Room()
-    assert room.ask(room.session, e.SetLock(room.file, op.owner, op.kind, op.type, op.first, op.last, op.pid))[1].errno == (
+    world = LockWorld()
+    assert world.ask(world.session, e.SetLock(world.file, op.owner, op.kind, op.type, op.first, op.last, op.pid))[1].errno == (
         errno.EINVAL
     )
-    assert room.ask(room.session, e.SetLock(room.root, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0))[1].errno == errno.EINVAL
-    assert room.serve(e.SetLock(room.file, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0)).errno == errno.EINVAL
-    assert room.do(e.SetLock(room.file, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0, wait=True)).errno == errno.EINVAL
+    assert world.ask(world.session, e.SetLock(world.root, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0))[1].errno == errno.EINVAL
+    assert world.serve(e.SetLock(world.file, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0)).errno == errno.EINVAL
+    assert world.do(e.SetLock(world.file, 1, LOCK_RECORD, F_WRLCK, 0, 0, 0, wait=True)).errno == errno.EINVAL
 
 
 @pytest.mark.parametrize(
@@ -181,238 +181,238 @@ def test_what_is_no_lock_is_refused(op: e.SetLock) -> None:
     [(0, 0, 0), (2**64 - 1, 2**32 - 1, 0), (2**64, 0, errno.EINVAL), (0, 2**32, errno.EINVAL)],
 )
 def test_an_owner_has_64_bits_and_a_process_32(owner: int, pid: int, number: int) -> None:
-    room = Room()
-    assert room.lock(room.session, owner, F_RDLCK, 0, 0, pid=pid)[1].errno == number
+    world = LockWorld()
+    assert world.lock(world.session, owner, F_RDLCK, 0, 0, pid=pid)[1].errno == number
 
 
 def test_a_lock_returns_the_inode_and_a_downgrade_the_requests_that_it_lets_in() -> None:
-    room = Room()
-    inode = reads.getattr(room.txn, room.file)
-    assert room.lock(room.session, 1)[1] == Result(inode=inode)
-    seq, _ = room.lock(room.session, 2, F_RDLCK, wait=True)
-    assert room.lock(room.session, 1, F_RDLCK)[1] == Result(inode=inode, granted=((room.session, seq),))
-    assert room.lock(room.session, 1, F_UNLCK)[1] == Result()
+    world = LockWorld()
+    inode = reads.getattr(world.txn, world.file)
+    assert world.lock(world.session, 1)[1] == Result(inode=inode)
+    seq, _ = world.lock(world.session, 2, F_RDLCK, wait=True)
+    assert world.lock(world.session, 1, F_RDLCK)[1] == Result(inode=inode, granted=((world.session, seq),))
+    assert world.lock(world.session, 1, F_UNLCK)[1] == Result()
 
 
 def test_a_flock_covers_the_whole_file_whatever_range_it_names() -> None:
-    room = Room()
-    room.lock(room.session, 1, F_WRLCK, 5, 6, kind=LOCK_FLOCK)
-    assert [(one.first, one.last) for one in lock_table.load(room.txn, room.file, LOCK_FLOCK).held] == [(0, LAST)]
+    world = LockWorld()
+    world.lock(world.session, 1, F_WRLCK, 5, 6, kind=LOCK_FLOCK)
+    assert [(one.first, one.last) for one in lock_table.load(world.txn, world.file, LOCK_FLOCK).held] == [(0, LAST)]
 
 
 def test_who_waits_is_granted_in_the_order_of_arrival() -> None:
-    room = Room()
-    second = room.open_session()
-    room.lock(room.session, 1)
-    waits = [(second, 1), (room.session, 2), (second, 3)]
+    world = LockWorld()
+    second = world.open_session()
+    world.lock(world.session, 1)
+    waits = [(second, 1), (world.session, 2), (second, 3)]
     seqs = []
     for session, owner in waits:
-        seq, result = room.lock(session, owner, wait=True)
+        seq, result = world.lock(session, owner, wait=True)
         assert (result.errno, result.count, result.inode) == (0, 1, None)
-        assert reads.waits_for_lock(room.txn, session, seq)
+        assert reads.waits_for_lock(world.txn, session, seq)
         seqs.append((session, seq))
-    holder = (room.session, 1)
+    holder = (world.session, 1)
     for (session, owner), granted in zip(waits, seqs, strict=True):
-        assert room.lock(*holder, F_UNLCK)[1].granted == (granted,)
-        assert not reads.waits_for_lock(room.txn, *granted)
+        assert world.lock(*holder, F_UNLCK)[1].granted == (granted,)
+        assert not reads.waits_for_lock(world.txn, *granted)
         holder = (session, owner)
-    assert room.lock(*holder, F_UNLCK)[1].granted == ()
+    assert world.lock(*holder, F_UNLCK)[1].granted == ()
 
 
 def test_a_grant_that_gives_something_up_grants_again() -> None:
     """Owner 2 holds a write lock on 0..4 and waits to read 0..9: its grant turns the write lock into a read lock."""
-    room = Room()
-    room.lock(room.session, 2, F_WRLCK, 0, 4)
-    room.lock(room.session, 1, F_WRLCK, 5, 9)
-    reader, _ = room.lock(room.session, 3, F_RDLCK, 0, 4, wait=True)
-    downgrade, _ = room.lock(room.session, 2, F_RDLCK, 0, 9, wait=True)
-    assert room.lock(room.session, 1, F_UNLCK)[1].granted == ((1, downgrade), (1, reader))
+    world = LockWorld()
+    world.lock(world.session, 2, F_WRLCK, 0, 4)
+    world.lock(world.session, 1, F_WRLCK, 5, 9)
+    reader, _ = world.lock(world.session, 3, F_RDLCK, 0, 4, wait=True)
+    downgrade, _ = world.lock(world.session, 2, F_RDLCK, 0, 9, wait=True)
+    assert world.lock(world.session, 1, F_UNLCK)[1].granted == ((1, downgrade), (1, reader))
 
 
 def test_a_wait_that_is_given_up_leaves_nothing() -> None:
-    room = Room()
-    room.lock(room.session, 1)
-    seq, _ = room.lock(room.session, 2, wait=True)
-    assert room.ask(room.session, e.CancelLock(seq))[1].count == 0
-    assert room.lock(room.session, 1, F_UNLCK)[1].granted == ()
-    assert lock_table.load(room.txn, room.file, LOCK_RECORD) == LockSet()
-    assert room.ask(room.session, e.CancelLock(seq))[1].count == 1
+    world = LockWorld()
+    world.lock(world.session, 1)
+    seq, _ = world.lock(world.session, 2, wait=True)
+    assert world.ask(world.session, e.CancelLock(seq))[1].count == 0
+    assert world.lock(world.session, 1, F_UNLCK)[1].granted == ()
+    assert lock_table.load(world.txn, world.file, LOCK_RECORD) == LockSet()
+    assert world.ask(world.session, e.CancelLock(seq))[1].count == 1
 
 
 def test_giving_up_comes_too_late_after_the_grant() -> None:
-    room = Room()
-    room.lock(room.session, 1)
-    seq, _ = room.lock(room.session, 2, wait=True)
-    room.lock(room.session, 1, F_UNLCK)
-    assert room.ask(room.session, e.CancelLock(seq))[1].count == 1
-    assert room.lock(room.session, 1)[1].errno == errno.EAGAIN, "the lock is held, and for its owner to give back"
+    world = LockWorld()
+    world.lock(world.session, 1)
+    seq, _ = world.lock(world.session, 2, wait=True)
+    world.lock(world.session, 1, F_UNLCK)
+    assert world.ask(world.session, e.CancelLock(seq))[1].count == 1
+    assert world.lock(world.session, 1)[1].errno == errno.EAGAIN, "the lock is held, and for its owner to give back"
 
 
 def test_a_session_cannot_give_up_anothers_wait() -> None:
-    room = Room()
-    second = room.open_session()
-    room.lock(room.session, 1)
-    seq, _ = room.lock(room.session, 2, wait=True)
-    room.ask(second, e.CancelLock(seq))
-    assert room.lock(room.session, 1, F_UNLCK)[1].granted == ((room.session, seq),)
+    world = LockWorld()
+    second = world.open_session()
+    world.lock(world.session, 1)
+    seq, _ = world.lock(world.session, 2, wait=True)
+    world.ask(second, e.CancelLock(seq))
+    assert world.lock(world.session, 1, F_UNLCK)[1].granted == ((world.session, seq),)
 
 
 @pytest.mark.parametrize("expired", [False, True])
 def test_the_end_of_a_session_frees_its_locks_and_its_places(expired: bool) -> None:
-    room = Room()
-    second = room.open_session()
-    third = room.open_session()
-    room.lock(second, 1)
-    room.lock(second, 1, ino=room.other, kind=LOCK_FLOCK)
-    gone, _ = room.lock(second, 2, wait=True)
-    first, _ = room.lock(room.session, 1, wait=True)
-    flock, _ = room.lock(third, 1, ino=room.other, kind=LOCK_FLOCK, wait=True)
-    result = room.serve(e.CloseSession(second, expired))
-    assert set(result.granted) == {(room.session, first), (third, flock)}
-    assert invariants.check(room.txn) == []
-    assert not reads.waits_for_lock(room.txn, second, gone)
+    world = LockWorld()
+    second = world.open_session()
+    third = world.open_session()
+    world.lock(second, 1)
+    world.lock(second, 1, ino=world.other, kind=LOCK_FLOCK)
+    gone, _ = world.lock(second, 2, wait=True)
+    first, _ = world.lock(world.session, 1, wait=True)
+    flock, _ = world.lock(third, 1, ino=world.other, kind=LOCK_FLOCK, wait=True)
+    result = world.serve(e.CloseSession(second, expired))
+    assert set(result.granted) == {(world.session, first), (third, flock)}
+    assert invariants.check(world.txn) == []
+    assert not reads.waits_for_lock(world.txn, second, gone)
 
 
 def test_a_write_of_an_expired_session_cannot_land_after_another_got_its_lock() -> None:
-    room = Room()
-    second = room.open_session()
-    room.lock(second, 1)
-    waiting, _ = room.lock(room.session, 1, wait=True)
-    slices = room.serve(e.LeaseIds(e.LEASE_SLICES, 10)).first
-    commit = e.CommitSlices(room.file, (e.NewSlice(0, 0, slices, 4, 0, 4, b"late"),), 0, False)  # type: ignore[arg-type]
+    world = LockWorld()
+    second = world.open_session()
+    world.lock(second, 1)
+    waiting, _ = world.lock(world.session, 1, wait=True)
+    slices = world.serve(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    commit = e.CommitSlices(world.file, (e.NewSlice(0, 0, slices, 4, 0, 4, b"late"),), 0, False)  # type: ignore[arg-type]
     closing, late = Item(0, 0, 0, e.CloseSession(second, True)), Item(second, 9, 0, commit)
-    results = room.apply(closing, late)
-    assert results[0].granted == ((room.session, waiting),)
+    results = world.apply(closing, late)
+    assert results[0].granted == ((world.session, waiting),)
     assert results[1].errno == errno.ESTALE
-    assert reads.getattr(room.txn, room.file).size == 0
-    assert room.lock(second, 1)[1].errno == errno.ESTALE
+    assert reads.getattr(world.txn, world.file).size == 0
+    assert world.lock(second, 1)[1].errno == errno.ESTALE
 
 
 def test_a_resent_request_gets_its_first_answer_and_grants_no_lock_twice() -> None:
-    room = Room()
-    room.lock(room.session, 1)
-    waiting = Item(room.session, 50, 0, e.SetLock(room.file, 2, LOCK_RECORD, F_WRLCK, 0, 9, 1, wait=True))  # type: ignore[arg-type]
-    unlock = Item(room.session, 51, 0, e.SetLock(room.file, 1, LOCK_RECORD, F_UNLCK, 0, LAST, 1))  # type: ignore[arg-type]
-    assert room.apply(waiting)[0].count == 1
-    assert room.apply(waiting)[0].count == 1
-    assert room.apply(unlock)[0].granted == ((room.session, 50),)
-    before = dict(room.txn.data)
-    assert room.apply(unlock)[0].granted == ()
-    assert room.apply(waiting)[0].count == 1, "whoever asks again learns the rest by LockWait"
-    assert {key: value for key, value in room.txn.data.items() if key != keys.TIME} == {
+    world = LockWorld()
+    world.lock(world.session, 1)
+    waiting = Item(world.session, 50, 0, e.SetLock(world.file, 2, LOCK_RECORD, F_WRLCK, 0, 9, 1, wait=True))  # type: ignore[arg-type]
+    unlock = Item(world.session, 51, 0, e.SetLock(world.file, 1, LOCK_RECORD, F_UNLCK, 0, LAST, 1))  # type: ignore[arg-type]
+    assert world.apply(waiting)[0].count == 1
+    assert world.apply(waiting)[0].count == 1
+    assert world.apply(unlock)[0].granted == ((world.session, 50),)
+    before = dict(world.txn.data)
+    assert world.apply(unlock)[0].granted == ()
+    assert world.apply(waiting)[0].count == 1, "whoever asks again learns the rest by LockWait"
+    assert {key: value for key, value in world.txn.data.items() if key != keys.TIME} == {
         key: value for key, value in before.items() if key != keys.TIME
     }
 
 
 def test_locks_go_with_a_file_that_is_reaped() -> None:
-    room = Room()
-    room.lock(room.session, 1)
-    room.lock(room.session, 2, wait=True)
-    room.serve(e.Unlink(room.root, b"f", ROOT))
-    assert room.serve(e.Reap((room.file,), 10)).count == 1
-    assert invariants.check(room.txn) == []
+    world = LockWorld()
+    world.lock(world.session, 1)
+    world.lock(world.session, 2, wait=True)
+    world.serve(e.Unlink(world.root, b"f", ROOT))
+    assert world.serve(e.Reap((world.file,), 10)).count == 1
+    assert invariants.check(world.txn) == []
 
 
 def test_locks_go_with_a_volume_that_is_destroyed() -> None:
-    room = Room()
-    second = room.open_session()
-    room.lock(room.session, 1)
-    room.lock(second, 2, wait=True)
-    while room.serve(e.DestroyVolume(room.volume, 10)).count:
-        assert invariants.check(room.txn) == []
-    assert invariants.check(room.txn) == []
+    world = LockWorld()
+    second = world.open_session()
+    world.lock(world.session, 1)
+    world.lock(second, 2, wait=True)
+    while world.serve(e.DestroyVolume(world.volume, 10)).count:
+        assert invariants.check(world.txn) == []
+    assert invariants.check(world.txn) == []
 
 
 def test_the_locks_of_a_file_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "HELD_MAX", 3)
     monkeypatch.setattr(locks, "WAITERS_MAX", 2)
-    room = Room()
+    world = LockWorld()
     for at in (0, 10, 20):
-        assert room.lock(room.session, 1, F_WRLCK, at, at + 5)[1].errno == 0
-    assert room.lock(room.session, 1, F_WRLCK, 30, 35)[1].errno == errno.ENOLCK
-    assert room.lock(room.session, 1, F_UNLCK, 2, 2)[1].errno == errno.ENOLCK
-    assert room.lock(room.session, 1, F_UNLCK, 0, 5)[1].errno == 0
+        assert world.lock(world.session, 1, F_WRLCK, at, at + 5)[1].errno == 0
+    assert world.lock(world.session, 1, F_WRLCK, 30, 35)[1].errno == errno.ENOLCK
+    assert world.lock(world.session, 1, F_UNLCK, 2, 2)[1].errno == errno.ENOLCK
+    assert world.lock(world.session, 1, F_UNLCK, 0, 5)[1].errno == 0
     for owner in (2, 3):
-        assert room.lock(room.session, owner, wait=True)[1].count == 1
-    assert room.lock(room.session, 4, wait=True)[1].errno == errno.ENOLCK
+        assert world.lock(world.session, owner, wait=True)[1].count == 1
+    assert world.lock(world.session, 4, wait=True)[1].errno == errno.ENOLCK
 
 
 def test_who_is_in_the_way() -> None:
-    room = Room()
-    room.lock(room.session, 1, F_WRLCK, 10, 19, pid=1234)
-    room.lock(room.session, 1, F_RDLCK, 30, 39, pid=1234)
-    ask = Lock(room.session, 2, F_RDLCK, 0, LAST, 0)
-    assert reads.lock_in_the_way(room.txn, room.file, LOCK_RECORD, ask) == Lock(room.session, 1, F_WRLCK, 10, 19, 1234)
-    assert reads.lock_in_the_way(room.txn, room.file, LOCK_RECORD, ask._replace(first=20)) is None
-    assert reads.lock_in_the_way(room.txn, room.file, LOCK_RECORD, ask._replace(owner=1, type=F_WRLCK)) is None
-    assert reads.lock_in_the_way(room.txn, room.file, LOCK_FLOCK, ask) is None
+    world = LockWorld()
+    world.lock(world.session, 1, F_WRLCK, 10, 19, pid=1234)
+    world.lock(world.session, 1, F_RDLCK, 30, 39, pid=1234)
+    ask = Lock(world.session, 2, F_RDLCK, 0, LAST, 0)
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask) == Lock(world.session, 1, F_WRLCK, 10, 19, 1234)
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask._replace(first=20)) is None
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_RECORD, ask._replace(owner=1, type=F_WRLCK)) is None
+    assert reads.lock_in_the_way(world.txn, world.file, LOCK_FLOCK, ask) is None
 
 
 # --- deadlocks
 
 
 def test_two_that_would_wait_for_each_other() -> None:
-    room = Room()
-    second = room.open_session()
-    room.lock(room.session, 1, ino=room.file)
-    room.lock(second, 1, ino=room.other)
-    assert room.lock(room.session, 1, ino=room.other, wait=True)[1].count == 1
-    assert room.lock(second, 1, ino=room.file, wait=True)[1].errno == errno.EDEADLK
-    assert room.lock(second, 1, F_RDLCK, ino=room.file)[1].errno == errno.EAGAIN, "without waiting there is no deadlock"
+    world = LockWorld()
+    second = world.open_session()
+    world.lock(world.session, 1, ino=world.file)
+    world.lock(second, 1, ino=world.other)
+    assert world.lock(world.session, 1, ino=world.other, wait=True)[1].count == 1
+    assert world.lock(second, 1, ino=world.file, wait=True)[1].errno == errno.EDEADLK
+    assert world.lock(second, 1, F_RDLCK, ino=world.file)[1].errno == errno.EAGAIN, "without waiting there is no deadlock"
 
 
 def test_a_ring_of_many_on_one_file() -> None:
-    room = Room()
+    world = LockWorld()
     for owner in range(8):
-        room.lock(room.session, owner, F_WRLCK, owner, owner)
+        world.lock(world.session, owner, F_WRLCK, owner, owner)
     for owner in range(7):
-        assert room.lock(room.session, owner, F_WRLCK, owner + 1, owner + 1, wait=True)[1].count == 1
-    assert room.lock(room.session, 7, F_RDLCK, 0, 0, wait=True)[1].errno == errno.EDEADLK
+        assert world.lock(world.session, owner, F_WRLCK, owner + 1, owner + 1, wait=True)[1].count == 1
+    assert world.lock(world.session, 7, F_RDLCK, 0, 0, wait=True)[1].errno == errno.EDEADLK
 
 
 def test_two_readers_that_both_want_to_write() -> None:
-    room = Room()
+    world = LockWorld()
     for owner in (1, 2):
-        room.lock(room.session, owner, F_RDLCK)
-    assert room.lock(room.session, 1, F_WRLCK, wait=True)[1].count == 1
-    assert room.lock(room.session, 2, F_WRLCK, wait=True)[1].errno == errno.EDEADLK
+        world.lock(world.session, owner, F_RDLCK)
+    assert world.lock(world.session, 1, F_WRLCK, wait=True)[1].count == 1
+    assert world.lock(world.session, 2, F_WRLCK, wait=True)[1].errno == errno.EDEADLK
 
 
 def test_a_chain_that_ends_is_no_deadlock() -> None:
-    room = Room()
+    world = LockWorld()
     for owner in range(5):
-        room.lock(room.session, owner, F_WRLCK, owner, owner)
+        world.lock(world.session, owner, F_WRLCK, owner, owner)
     for owner in range(4):
-        assert room.lock(room.session, owner, F_WRLCK, owner + 1, owner + 1, wait=True)[1].count == 1
-    assert room.lock(room.session, 9, F_WRLCK, 0, 0, wait=True)[1].count == 1
+        assert world.lock(world.session, owner, F_WRLCK, owner + 1, owner + 1, wait=True)[1].count == 1
+    assert world.lock(world.session, 9, F_WRLCK, 0, 0, wait=True)[1].count == 1
 
 
 def test_the_same_number_in_two_sessions_is_no_deadlock() -> None:
-    room = Room()
-    second = room.open_session()
-    third = room.open_session()
-    room.lock(room.session, 1, ino=room.file)
-    room.lock(second, 1, ino=room.other)
-    assert room.lock(third, 1, ino=room.file, wait=True)[1].count == 1
-    assert room.lock(room.session, 1, ino=room.other, wait=True)[1].count == 1
+    world = LockWorld()
+    second = world.open_session()
+    third = world.open_session()
+    world.lock(world.session, 1, ino=world.file)
+    world.lock(second, 1, ino=world.other)
+    assert world.lock(third, 1, ino=world.file, wait=True)[1].count == 1
+    assert world.lock(world.session, 1, ino=world.other, wait=True)[1].count == 1
 
 
 @pytest.mark.parametrize(("kind", "pid"), [(LOCK_FLOCK, 77), (LOCK_RECORD, 0)])
 def test_open_files_may_wait_for_each_other(kind: int, pid: int) -> None:
     """Any process that has them open can give their locks up, so nobody can tell that it is a deadlock."""
-    room = Room()
-    room.lock(room.session, 1, ino=room.file, kind=kind, pid=pid)
-    room.lock(room.session, 2, ino=room.other, kind=kind, pid=pid)
-    assert room.lock(room.session, 1, ino=room.other, kind=kind, wait=True, pid=pid)[1].count == 1
-    assert room.lock(room.session, 2, ino=room.file, kind=kind, wait=True, pid=pid)[1].count == 1
+    world = LockWorld()
+    world.lock(world.session, 1, ino=world.file, kind=kind, pid=pid)
+    world.lock(world.session, 2, ino=world.other, kind=kind, pid=pid)
+    assert world.lock(world.session, 1, ino=world.other, kind=kind, wait=True, pid=pid)[1].count == 1
+    assert world.lock(world.session, 2, ino=world.file, kind=kind, wait=True, pid=pid)[1].count == 1
 
 
 def test_a_circle_through_an_open_file_is_no_deadlock() -> None:
-    room = Room()
-    room.lock(room.session, 1, ino=room.file)
-    room.lock(room.session, 2, ino=room.other, pid=0)
-    assert room.lock(room.session, 2, ino=room.file, wait=True, pid=0)[1].count == 1
-    assert room.lock(room.session, 1, ino=room.other, wait=True)[1].count == 1
+    world = LockWorld()
+    world.lock(world.session, 1, ino=world.file)
+    world.lock(world.session, 2, ino=world.other, pid=0)
+    assert world.lock(world.session, 2, ino=world.file, wait=True, pid=0)[1].count == 1
+    assert world.lock(world.session, 1, ino=world.other, wait=True)[1].count == 1
 
 
 @settings(max_examples=300)
@@ -441,8 +441,8 @@ class LocksBesideTable(RuleBasedStateMachine):
 
     @initialize()
     def start(self) -> None:
-        self.room = Room()
-        self.sessions = [self.room.session, self.room.open_session()]
+        self.world = LockWorld()
+        self.sessions = [self.world.session, self.world.open_session()]
         self.held: dict[LockOwner, dict[int, int]] = {}
         self.waiting: list[tuple[int, LockOwner, int, Sequence[int]]] = []
 
@@ -478,7 +478,7 @@ class LocksBesideTable(RuleBasedStateMachine):
         owner = LockOwner(self.sessions[who], number)
         low, high = sorted((one, other))
         wanted = range(low, high + 1)
-        seq, result = self.room.lock(*owner, type_, PARTS[low][0], PARTS[high][1], wait=wait, pid=0)
+        seq, result = self.world.lock(*owner, type_, PARTS[low][0], PARTS[high][1], wait=wait, pid=0)
         if not self.blocked(owner, type_, wanted):
             self.put(owner, type_, wanted)
             assert (result.errno, result.count, result.granted) == (0, 0, self.grant())
@@ -492,25 +492,25 @@ class LocksBesideTable(RuleBasedStateMachine):
     def cancel(self, which: int) -> None:
         if self.waiting:
             seq, owner, _, _ = self.waiting.pop(which % len(self.waiting))
-            assert self.room.ask(owner.session, e.CancelLock(seq))[1].count == 0
+            assert self.world.ask(owner.session, e.CancelLock(seq))[1].count == 0
 
     @rule(who=st.integers(0, 1))
     def end_session(self, who: int) -> None:
         gone = self.sessions[who]
         self.held = {owner: types for owner, types in self.held.items() if owner.session != gone}
         self.waiting = [one for one in self.waiting if one[1].session != gone]
-        assert self.room.serve(e.CloseSession(gone, True)).granted == self.grant()
-        self.sessions[who] = self.room.open_session()
+        assert self.world.serve(e.CloseSession(gone, True)).granted == self.grant()
+        self.sessions[who] = self.world.open_session()
 
     @invariant()
     def same(self) -> None:
-        found = lock_table.load(self.room.txn, self.room.file, LOCK_RECORD)
+        found = lock_table.load(self.world.txn, self.world.file, LOCK_RECORD)
         table: dict[LockOwner, dict[int, int]] = {}
         for lock in found.held:
             table.setdefault(lock.who, {}).update(parts_of(lock))
         assert table == {owner: types for owner, types in self.held.items() if types}
         assert [(one.seq, one.lock.who) for one in found.waiters] == [one[:2] for one in self.waiting]
-        assert invariants.check(self.room.txn) == []
+        assert invariants.check(self.world.txn) == []
 
 
 TestLocksBesideTable = LocksBesideTable.TestCase
@@ -555,8 +555,8 @@ def test_granting_does_not_compare_each_held_lock_with_each_request(monkeypatch:
 
 def test_waiting_downgrades_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "DOWNGRADE_WORK_MAX", 8)
-    room = Room()
+    world = LockWorld()
     for owner in range(4):
-        room.lock(room.session, owner, F_WRLCK, owner, owner)
-    refusals = [room.lock(room.session, owner, F_RDLCK, wait=True, pid=0)[1].errno for owner in (0, 1, 9)]
+        world.lock(world.session, owner, F_WRLCK, owner, owner)
+    refusals = [world.lock(world.session, owner, F_RDLCK, wait=True, pid=0)[1].errno for owner in (0, 1, 9)]
     assert refusals == [0, errno.ENOLCK, 0]

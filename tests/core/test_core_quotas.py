@@ -1,7 +1,7 @@
 """Limits under random operations: no user ever exceeds one, and every account equals a recount.
 
 After each step every invariant is checked, I27 to I29 among them. An account may be above a limit only when it was already: the
-limit came later, or room was taken away. Several ops share an entry, as they do in a busy server.
+limit came later, or space was taken away. Several ops share an entry, as they do in a busy server.
 """
 
 from __future__ import annotations

@@ -64,7 +64,7 @@ async def test_a_failure_is_not_final_if_the_snapshot_exists(scene: Scene, monke
     assert await scene.snapshots() == {"s kubernetes"}
 
 
-async def test_a_claim_of_the_restore_size_has_the_room_of_its_source(scene: Scene) -> None:
+async def test_a_claim_of_the_restore_size_has_the_space_of_its_source(scene: Scene) -> None:
     await scene.site.grant("snapshotter", path=b"k8s", snapshots=True)
     assert (await cut(scene, "empty", secrets=scene.secret("snapshotter"))).size_bytes == MIB
     await scene.fill("k8s/pvc-a/file", MIB // 2)

@@ -91,7 +91,7 @@ async def test_without_a_placeholder_a_mount_pod_keeps_its_place_in_the_queue_an
     waiting = list(node.pods)
     await node.run(3600)
     assert "does not fit on its node (0/2 nodes are available: 1 Too many pods); delete a pod" in node.reconciler.message
-    assert node.reconciler.suffers(Cause.NO_ROOM)  # so a mount that ends keeps its unsynced data
+    assert node.reconciler.suffers(Cause.NO_CAPACITY)  # so a mount that ends keeps its unsynced data
     assert list(node.pods) == waiting
     assert 3 < node.asked < 10
     node.slots = 1

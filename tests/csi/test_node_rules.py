@@ -87,7 +87,7 @@ async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
     monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
     monkeypatch.setattr(StateDir, "has_spare", True)
     monkeypatch.setattr(mount, "_keep_pod", keep_pod := AsyncMock())
-    monkeypatch.setattr(PodReconciler, "suffers", lambda _, cause: cause is Cause.NO_ROOM)
+    monkeypatch.setattr(PodReconciler, "suffers", lambda _, cause: cause is Cause.NO_CAPACITY)
     running = asyncio.create_task(mount.run())
     await until(lambda: keep_pod.called or running.done())
     assert list(cluster.by_name) == ["first"]

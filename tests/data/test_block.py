@@ -69,9 +69,9 @@ def test_another_size_is_refused(size: int, by: int) -> None:
 
 
 def test_the_payload_is_not_copied() -> None:
-    room = memoryview(bytearray(b"x" * 1000 + b"old secrets" * 100))
-    data = block.encode(room[:1000], _block(1000), room=room)
-    assert data.obj is room.obj is block.decode(data, _block(1000)).obj
+    backing = memoryview(bytearray(b"x" * 1000 + b"old secrets" * 100))
+    data = block.encode(backing[:1000], _block(1000), backing=backing)
+    assert data.obj is backing.obj is block.decode(data, _block(1000)).obj
     assert data == block.encode(b"x" * 1000, _block(1000))
 
 

@@ -200,7 +200,7 @@ def test_a_data_set_above_the_limit_gets_hits_in_each_epoch(site: Site, pause_s:
         assert len(site.read(disk, "abcdef")) == 5
 
 
-def test_a_warm_up_waits_if_a_file_that_is_being_written_has_all_the_room(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_warm_up_waits_if_a_file_that_is_being_written_has_all_the_space(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     disk, has_begun, is_awaited = site.open(1), threading.Event(), threading.Event()
 
     def write_slowly(fd: int, parts: tuple[bytes]) -> None:

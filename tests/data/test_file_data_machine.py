@@ -47,7 +47,7 @@ def _expect(error: FsError, *numbers: int) -> None:
 class FileMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.patch = pytest.MonkeyPatch()  # blocks move to roomy buffers, whose old data must never show
+        self.patch = pytest.MonkeyPatch()  # blocks move to large buffers, whose old data must never show
         self.patch.setattr(buffers, "LARGE_BYTES", 3000)
         self.patch.setattr(buffers, "allocate", lambda size: memoryview(bytearray(b"?" * size)))
         self.loop = asyncio.new_event_loop()

@@ -404,14 +404,14 @@ async def test_the_largest_file() -> None:
 
 
 @pytest.fixture
-def roomy(monkeypatch: pytest.MonkeyPatch) -> None:
+def large(monkeypatch: pytest.MonkeyPatch) -> None:
     """Small writes move their block to a buffer with room for the trailer. New buffers are full of old data."""
     monkeypatch.setattr(buffers, "LARGE_BYTES", 1000)
     monkeypatch.setattr(buffers, "allocate", lambda size: memoryview(bytearray(b"?" * size)))
 
 
-@pytest.mark.usefixtures("roomy")
-async def test_a_block_moves_to_a_roomy_buffer_whose_old_data_never_shows() -> None:
+@pytest.mark.usefixtures("large")
+async def test_a_block_moves_to_a_large_buffer_whose_old_data_never_shows() -> None:
     world = World()
     file = world.file()
     file.write(0, memoryview(b"a" * 2000), False)
@@ -430,10 +430,10 @@ async def test_a_block_moves_to_a_roomy_buffer_whose_old_data_never_shows() -> N
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-@pytest.mark.usefixtures("roomy")
+@pytest.mark.usefixtures("large")
 @pytest.mark.parametrize("size", [0, 100, 20_000, BLOCK, BLOCK + 100])
 @pytest.mark.parametrize("end", ["flush", "close"])
-async def test_a_roomy_buffer_leaves_the_budget_however_it_ends(size: int, end: str) -> None:
+async def test_a_large_buffer_leaves_the_budget_however_it_ends(size: int, end: str) -> None:
     world = World()
     file = world.file()
     file.write(0, memoryview(b"x" * (BLOCK + 2000)), False)

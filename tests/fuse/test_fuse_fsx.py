@@ -22,8 +22,8 @@ from tests.cluster import Cluster
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE, fallocate
 from tests.waiting import wait_for
 
-ROOM = 300_000
-AWAY = 64 << 20  # added to every offset of half of the runs, less half the room: the calls lie around a chunk's end
+AREA = 300_000
+AWAY = 64 << 20  # added to every offset of half of the runs, less half the area: the calls lie around a chunk's end
 
 
 class Fsx:
@@ -62,13 +62,13 @@ class Fsx:
     def story(self) -> str:
         return "the last calls were " + "; ".join(self.did[-12:])
 
-    def span(self, room: int = ROOM) -> tuple[int, int]:
+    def span(self, area: int = AREA) -> tuple[int, int]:
         """An offset and a length, at times whole pages."""
-        offset = self.random.randrange(room)
+        offset = self.random.randrange(area)
         length = self.random.choice((1, 100, 4096, 10_000, 70_000, self.random.randrange(1, 50_000)))
         if self.random.random() < 0.3:
             offset &= -4096
-        return offset, min(length, room - offset)
+        return offset, min(length, area - offset)
 
     def note(self, *what: object) -> None:
         self.did.append(" ".join(map(str, what)))
@@ -96,7 +96,7 @@ class Fsx:
         self.put(offset, data)
 
     def truncate(self, fd: int) -> None:
-        size = self.random.randrange(ROOM)
+        size = self.random.randrange(AREA)
         self.note("truncate", size)
         os.ftruncate(fd, self.base + size)
         del self.model[size:]
@@ -132,7 +132,7 @@ class Fsx:
 
     def copy(self, fd: int) -> None:
         offset, length = self.span()
-        target = self.random.randrange(ROOM - length)
+        target = self.random.randrange(AREA - length)
         length = min(length, len(self.model) - offset)
         if length < 1 or abs(offset - target) < length:
             return
@@ -210,12 +210,12 @@ def second(cluster: Cluster) -> Iterator[Path]:
     cluster.unmount("second")
 
 
-@pytest.mark.parametrize("base", [0, AWAY - ROOM // 2])
+@pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
 def test_one_mount(here: Path, base: int) -> None:
     Fsx([here / "f"], seed(), base, reopen=False).run(750)
 
 
-@pytest.mark.parametrize("base", [0, AWAY - ROOM // 2])
+@pytest.mark.parametrize("base", [0, AWAY - AREA // 2])
 def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)
     Fsx([here / "f", there / "f"], seed(), base, reopen=True).run(250)
@@ -223,7 +223,7 @@ def test_two_mounts_alternating(cluster: Cluster, here: Path, second: Path, base
 
 @pytest.mark.soak
 def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
-    one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - ROOM // 2
+    one, other, base = synchronous.mountpoint, synchronous.mount("second"), AWAY - AREA // 2
     Fsx([one / "alone"], seed(), base, reopen=False).run(750)
     Fsx([one / "f", other / "f"], seed(), base, reopen=True).run(250)
 
@@ -233,7 +233,7 @@ def test_in_a_volume_that_imposes_sync(synchronous: Cluster) -> None:
 def test_a_million_calls(cluster: Cluster, here: Path, second: Path, hundredth: int) -> None:
     there = second / here.relative_to(cluster.mountpoint)
     for number in range(5):
-        base = (0, AWAY - ROOM // 2)[(hundredth + number) % 2]
+        base = (0, AWAY - AREA // 2)[(hundredth + number) % 2]
         name = f"f{number}"
         Fsx([here / name], seed(), base, reopen=False).run(1600)
         os.unlink(here / name)

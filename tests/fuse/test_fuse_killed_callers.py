@@ -200,7 +200,7 @@ def test_df_answers_while_the_server_is_away(home: Path) -> None:
 
 
 def test_sigkill_ends_a_mount_whose_notifier_waits_for_the_page_of_a_blocked_writer(home: Path) -> None:
-    """The write waits for room under a quota. When the mount's lease lapses, it makes the kernel drop the file's pages."""
+    """The write waits for a quota reservation. When the mount's lease lapses, it makes the kernel drop the file's pages."""
     script = "import os, sys; fd = os.open(sys.argv[1], os.O_WRONLY); print(flush=True); input(); os.write(fd, b'x')"
     with Cluster(home) as cluster:
         cluster.start()

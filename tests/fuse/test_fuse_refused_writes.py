@@ -53,7 +53,7 @@ def test_a_write_that_a_quota_refuses_or_cuts_short(path: Path, offset: int) -> 
 
 
 def test_a_write_to_a_file_with_names_in_two_directories_below_one_quota(path: Path) -> None:
-    """The quota counts the file twice, so only half of the free room fits. `write` must know that, not only `close`."""
+    """The quota counts the file twice, so only half of the free quota fits. `write` must know that, not only `close`."""
     (path.parent / "below").mkdir()
     os.link(path, path.parent / "below/file")
     keelfs("quota", "set", path.parent, "--bytes", "96KiB")

@@ -59,7 +59,7 @@ def test_what_is_beyond_the_cursor_is_not_listed() -> None:
     assert directory.is_absent(b"other")
 
 
-def test_removing_many_costs_little_room() -> None:
+def test_removing_many_costs_little_memory() -> None:
     directory = Directory(1)
     directory.made()
     for cookie in range(3, 10_003):

@@ -59,7 +59,7 @@ async def fill(mount: Mount, directory: str, who: Caller = ANN) -> int:
 async def answer_without_sending(both: Scene) -> None:
     """Mount `one` has answered 20 MiB for ANN, which wait behind a pack."""
     await both.one.mkdir("held")
-    await both.one.write("held/first", b"reserves room for further writes", who=ANN)
+    await both.one.write("held/first", b"reserves quota for further writes", who=ANN)
     await both.one.write("held/f", bytes(9000), who=ANN)
     await change(both.one, "fallocate", "held/f", length=20 * MIB)
     assert await both.one.holds("held/f")
@@ -96,7 +96,7 @@ async def test_an_owner_close_to_the_limit_leaves_the_leases_of_others_alone(bot
 
 
 @pytest.mark.parametrize("way", ["fallocate", "chown", "chown in progress", "clone", "after its journal"])
-async def test_a_change_at_the_service_does_not_take_the_room_of_a_holder(both: Scene, way: str) -> None:
+async def test_a_change_at_the_service_does_not_take_the_quota_of_a_holder(both: Scene, way: str) -> None:
     await both.limit_owner(QUOTA_USER, ANN.uid, bytes=500 * MIB)
     two, size = both.two, (245 if way == "clone" else 490) * MIB
     await two.write("large", who=BEN if way.startswith("chown") else ANN)

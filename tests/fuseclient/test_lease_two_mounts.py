@@ -289,7 +289,7 @@ async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_a
         await both.two.meta.change(pb.Request(create_snapshot={"ino": await both.two.ino("q"), "name": name.encode()}))
         await both.two.rename(f"q/{name}", f"d/{name}")
     await both.one.mkdir("q/held")
-    await both.one.write("q/held/first", b"reserves room for further writes")
+    await both.one.write("q/held/first", b"reserves quota for further writes")
     await both.one.sync()
     for name in "abc":
         await both.two.meta.change(pb.Request(setattr={"ino": await both.two.ino(f"d/{name}"), "valid": SetAttrValid.SIZE}))
@@ -301,7 +301,7 @@ async def test_what_a_snapshot_keeps_ends_a_lease_but_refuses_nothing_that_was_a
         await both.one.write("q/held/g", b"refused")
 
 
-async def test_a_large_change_does_not_take_the_room_of_a_holder(both: Scene) -> None:
+async def test_a_large_change_does_not_take_the_quota_of_a_holder(both: Scene) -> None:
     await both.one.mkdir("q")
     await both.limit("q", bytes=512 * MIB)
     await both.two.write("q/large")

@@ -162,10 +162,10 @@ def test_unread_files_and_a_pause_end_the_lookahead(monkeypatch: pytest.MonkeyPa
     entries = [pb.DirEntry(ino=ino, first_chunk=b"x") for ino in range(1, lookahead.FILES_PER_READ)]
     ahead.add(1, pb.Response(entries=entries), lambda _: False)
     assert not ahead.is_paid
-    assert not ahead.has_room
+    assert not ahead.has_capacity
     now_s += lookahead.PAUSE_S + 1
     ahead.take(unlisted)
-    assert ahead.has_room
+    assert ahead.has_capacity
     assert not ahead.is_paid
 
 

@@ -61,7 +61,7 @@ class Mounted:
         await self.fs.cache.settled()
 
 
-async def test_a_write_is_short_where_the_room_ends_and_the_next_is_refused() -> None:
+async def test_a_write_is_short_where_the_quota_ends_and_the_next_is_refused() -> None:
     mounted = Mounted(10 * UNIT)
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 8 * UNIT) == 8 * UNIT
@@ -89,16 +89,16 @@ async def test_where_no_limit_holds_one_question_serves_a_directory() -> None:
         for at in range(5):
             assert await mounted.write(file, at * UNIT, UNIT) == UNIT
         await mounted.close(file)
-    assert mounted.meta.counts["reserve_room"] == 1
+    assert mounted.meta.counts["reserve_quota"] == 1
 
 
-async def test_files_of_a_directory_share_their_room() -> None:
+async def test_files_of_a_directory_share_their_reservation() -> None:
     mounted = Mounted(64 << 20)
     for at in range(20):
         file = await mounted.open(b"%d" % at)
         await mounted.write(file, 0, UNIT)
         await mounted.close(file)
-    assert mounted.meta.counts["reserve_room"] == 1
+    assert mounted.meta.counts["reserve_quota"] == 1
 
 
 async def test_a_tree_that_is_made_here_asks_once() -> None:
@@ -112,16 +112,16 @@ async def test_a_tree_that_is_made_here_asks_once() -> None:
     for _ in range(5):
         folders.append((await mounted.fs.names.mkdir(folders[-1], b"d", 0o755, 0, USER)).ino)
         await fill(folders[-1], b"f")
-    assert mounted.meta.counts["reserve_room"] == 1
+    assert mounted.meta.counts["reserve_quota"] == 1
     await mounted.fs.names.rename(folders[4], b"f", ROOT, b"moved", 0, USER)
     await fill(folders[5], b"g")
-    assert mounted.meta.counts["reserve_room"] == 1
+    assert mounted.meta.counts["reserve_quota"] == 1
     await mounted.fs.names.rename(folders[4], b"d", ROOT, b"elsewhere", 0, USER)  # there may be other limits
     await fill(folders[5], b"h")
-    assert mounted.meta.counts["reserve_room"] == 2
+    assert mounted.meta.counts["reserve_quota"] == 2
 
 
-async def test_room_that_nobody_uses_is_returned() -> None:
+async def test_quota_that_nobody_uses_is_returned() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, UNIT)
@@ -139,31 +139,31 @@ async def test_room_that_nobody_uses_is_returned() -> None:
     assert not mounted.clock.timers
 
 
-async def test_a_closed_file_system_returns_no_room_any_more() -> None:
+async def test_a_closed_file_system_returns_no_quota_any_more() -> None:
     """The request would fail on the closed session, and leave a warning in the log."""
     mounted = Mounted(64 << 20)
     await mounted.write(await mounted.open(b"f"), 0, UNIT)
     await mounted.fs.close()
-    before = mounted.meta.counts["return_room"]
+    before = mounted.meta.counts["return_quota"]
     for _ in range(3):
         mounted.clock.advance(IDLE_S)
         await mounted.fs.cache.settled()
-    assert mounted.meta.counts["return_room"] == before
+    assert mounted.meta.counts["return_quota"] == before
 
 
-async def test_while_others_return_room_it_is_asked_again() -> None:
+async def test_while_others_return_quota_it_is_asked_again() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
-    mounted.meta.failures["reserve_room"] = errno.EAGAIN
+    mounted.meta.failures["reserve_quota"] = errno.EAGAIN
     with pytest.raises(FsError, match="EDQUOT"):  # nobody waits for ever
         await mounted.write(file, 0, UNIT)
     assert sum(mounted.clock.slept) >= 10
-    assert mounted.meta.counts["reserve_room"] > 10
-    del mounted.meta.failures["reserve_room"]
+    assert mounted.meta.counts["reserve_quota"] > 10
+    del mounted.meta.failures["reserve_quota"]
     assert await mounted.write(file, 0, UNIT) == UNIT
 
 
-async def test_after_a_reconnect_room_is_asked_for_what_is_dirty() -> None:
+async def test_after_a_reconnect_quota_is_reserved_for_what_is_dirty() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
@@ -179,11 +179,11 @@ async def test_dirty_data_still_counts_when_its_renewal_has_failed() -> None:
     mounted = Mounted(8 * UNIT)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
-    mounted.meta.failures["reserve_room"] = errno.EAGAIN
+    mounted.meta.failures["reserve_quota"] = errno.EAGAIN
     mounted.meta.reset("lost")
     mounted.meta.reset("reconnected")
     await mounted.fs.cache.settled()
-    del mounted.meta.failures["reserve_room"]
+    del mounted.meta.failures["reserve_quota"]
     assert await mounted.write(file, 5 * UNIT, 5 * UNIT) == 3 * UNIT
     await mounted.close(file)
 
@@ -195,7 +195,7 @@ async def test_a_commit_between_a_reconnect_and_the_renewal_can_be_sent() -> Non
     await mounted.write(file, 0, 100)
     mounted.meta.reset("reconnected")
     pool, quota_bytes = mounted.reservation.leaves(file[0], 100)
-    assert pb.CommitSlices(pool=pool, room=quota_bytes) == pb.CommitSlices(room=UNIT)
+    assert pb.CommitSlices(pool=pool, reserved_bytes=quota_bytes) == pb.CommitSlices(reserved_bytes=UNIT)
     await mounted.fs.cache.settled()
     assert not mounted.reserved  # no later write may use what the commit has used
     await mounted.close(file)
@@ -217,7 +217,7 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
     assert mounted.reserved == (2 if is_applied else 5) * UNIT
     await asyncio.sleep(0)
     mounted.reservation.wanted(1)
-    assert not meta.counts["return_room"]
+    assert not meta.counts["return_quota"]
     assert not mounted.reservation.take(mounted.fs.cache.files[file[0]], 5 * UNIT, UNIT)
     meta.deliver()
     await asyncio.gather(commit, return_exceptions=True)
@@ -231,7 +231,7 @@ async def test_a_renewal_gets_nothing_if_others_hold_more_than_is_left() -> None
     meta, file = mounted.meta, await mounted.open(b"f")
     meta.leader.tables.reservations.reserve(meta.other, meta.path(b"f"), 10 * UNIT, 0)
     mounted.limit(2 * UNIT)
-    renewed = await meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file[0], least=UNIT, renews=True)))
+    renewed = await meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file[0], least=UNIT, renews=True)))
     assert (renewed.count, mounted.reserved) == (0, 10 * UNIT)
 
 
@@ -254,7 +254,7 @@ async def test_a_mount_reports_to_a_new_leader_only_after_its_renewals() -> None
     meta = LocalMeta(leases=True)
     meta.holding = True
     with mock.patch.object(meta, "send_frame") as send_frame:
-        renewal = meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=ROOT, renews=True)))
+        renewal = meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=ROOT, renews=True)))
         meta.router.held._give_back(pb.Recall.EVERYTHING)
         assert not send_frame.called
         meta.deliver()
@@ -280,7 +280,7 @@ async def test_limits_may_come_and_go() -> None:
     mounted.meta.hear()
     file = await mounted.open(b"f")
     assert await mounted.write(file, 0, 2 * UNIT) == 2 * UNIT
-    assert not mounted.meta.counts["reserve_room"]
+    assert not mounted.meta.counts["reserve_quota"]
     await answer(mounted.fs.locks.flush(*file, 0))
     mounted.limit(UNIT)
     with pytest.raises(FsError):
@@ -310,7 +310,7 @@ def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) 
         assert cover.held == units(stored + dirty) - units(stored)
 
 
-async def test_a_commit_takes_its_room_along_and_brings_it_back_when_refused() -> None:
+async def test_a_commit_takes_its_reservation_along_and_brings_it_back_when_refused() -> None:
     mounted = Mounted(64 << 20)
     file = await mounted.open(b"f")
     await mounted.write(file, 0, 3 * UNIT)
@@ -324,9 +324,9 @@ async def test_a_commit_takes_its_room_along_and_brings_it_back_when_refused() -
     with pytest.raises(FsError):
         await commit()
     mounted.meta.failures.clear()
-    assert (await commit()).room == 2 * UNIT
+    assert (await commit()).reserved_bytes == 2 * UNIT
     refused, accepted = mounted.meta.asked("commit_slices")
-    assert (refused.pool, refused.room) == (accepted.pool, accepted.room)
-    assert (await commit()).room == UNIT  # the rest, and something that was there before
+    assert (refused.pool, refused.reserved_bytes) == (accepted.pool, accepted.reserved_bytes)
+    assert (await commit()).reserved_bytes == UNIT  # the rest, and something that was there before
     last = await commit()
-    assert (last.pool, last.room) == (0, 0)
+    assert (last.pool, last.reserved_bytes) == (0, 0)

@@ -112,12 +112,12 @@ def test_a_log_that_hangs_takes_bounded_memory_and_delays_nothing(tmp_path: Path
 
 
 def test_a_line_that_a_full_disk_has_cut_spoils_no_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path, write, room = tmp_path / "log", os.write, [10, 0]
+    path, write, available = tmp_path / "log", os.write, [10, 0]
 
     def write_little(fd: int, data: bytes) -> int:
-        if threading.current_thread().name != "access-log" or not room:
+        if threading.current_thread().name != "access-log" or not available:
             return write(fd, data)
-        if not (most := room.pop(0)):
+        if not (most := available.pop(0)):
             raise OSError(errno.ENOSPC, "full")
         return write(fd, data[:most])
 

@@ -164,7 +164,7 @@ def test_the_store_s_disk_is_full(home: Path) -> None:
         assert (top / "small").read_bytes() == b"kept in the metadata"
 
 
-def test_room_that_comes_back_while_a_file_is_open_saves_what_was_written(home: Path) -> None:
+def test_space_that_comes_back_while_a_file_is_open_saves_what_was_written(home: Path) -> None:
     with small_disk(home / "objects", 24) as disk, Cluster(home) as cluster:
         cluster.start_mounted()
         fill(disk, leave=2 * MIB)

@@ -75,7 +75,7 @@ def test_a_failed_disk_is_read_only_until_it_was_checked(drive: Disk) -> None:
     assert (drive.place / "file").read_text() == "there"
 
 
-def test_a_full_disk_has_the_room_that_is_left(drive: Disk) -> None:
+def test_a_full_disk_has_the_space_that_is_left(drive: Disk) -> None:
     drive.fill(leave=1 << 20)
     assert drive.full
     assert drive.free_bytes <= 1 << 20

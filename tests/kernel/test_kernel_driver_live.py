@@ -128,8 +128,8 @@ def test_extended_attributes(mnt: LiveMount) -> None:
         os.getxattr(file, "user.a")
     libc = ctypes.CDLL(None, use_errno=True)
     os.setxattr(file, "user.c", bytes(100))
-    room = ctypes.create_string_buffer(50)
-    assert libc.getxattr(os.fsencode(file), b"user.c", room, 50) == -1
+    buffer = ctypes.create_string_buffer(50)
+    assert libc.getxattr(os.fsencode(file), b"user.c", buffer, 50) == -1
     assert ctypes.get_errno() == errno.ERANGE
 
 

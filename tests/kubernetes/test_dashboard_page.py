@@ -61,7 +61,7 @@ def test_each_fault_gets_its_cause(kubernetes, release, namespace):
         "typo": ({"colour": "red"}, "A setting of the StorageClass or the PersistentVolume is wrong"),
         "image": ({"mountImage": "localhost/missing:1"}, "The mount's image cannot be pulled"),
         "memory": ({"mountMemoryLimit": "24Mi", "mountMemoryRequest": "24Mi"}, "The mount keeps running out of memory"),
-        "room": ({"mountCpuRequest": "1000"}, "The node has no room for the mount pod"),
+        "capacity": ({"mountCpuRequest": "1000"}, "The node has no room for the mount pod"),
         "full": ({}, "The claim is full"),
         "nearly": ({}, "The claim is nearly full"),
     }

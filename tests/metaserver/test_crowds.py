@@ -163,7 +163,7 @@ async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
         assert interest.watchers(inode) == {one.session for one in streams[at + 1 :]}
 
 
-async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_order() -> None:
+async def test_lanes_without_write_capacity_do_not_hold_up_others_and_keep_their_order() -> None:
     share, done = Share(float, SHARED), []
     *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes

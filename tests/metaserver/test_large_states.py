@@ -20,7 +20,7 @@ from keelfs.core import codec, keys, reads
 from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
 from keelfs.metaserver import child_process
-from keelfs.metaserver.store import lmdb_store, marks, room, state_copy, state_stream
+from keelfs.metaserver.store import disk_space, lmdb_store, marks, state_copy, state_stream
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import admin_pb2
@@ -36,8 +36,8 @@ async def fill(node: Node, state_format: int = formats.NEWEST) -> None:
 
 
 def set_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
-    monkeypatch.setattr(room, "MARGIN_BYTES", 1 << 20)
-    monkeypatch.setattr(room, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=free_bytes)))
+    monkeypatch.setattr(disk_space, "MARGIN_BYTES", 1 << 20)
+    monkeypatch.setattr(disk_space, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=free_bytes)))
 
 
 async def rewrite(node: Node, times: int) -> None:
@@ -130,8 +130,8 @@ async def test_a_process_that_reads_ends_before_the_file_fills_the_disk(layered:
     code = """if True:
         import pathlib, sys, types
         from keelfs.metaserver.replica import state_reader
-        from keelfs.metaserver.store import room
-        room.MARGIN_BYTES, room.shutil.disk_usage = 1 << 20, lambda path: types.SimpleNamespace(free=0)
+        from keelfs.metaserver.store import disk_space
+        disk_space.MARGIN_BYTES, disk_space.shutil.disk_usage = 1 << 20, lambda path: types.SimpleNamespace(free=0)
         state_reader.main(pathlib.Path(sys.argv[1]), lambda store: iter([bytes(8 << 20)]))"""
     async with child_process.running([sys.executable, "-c", code, str(tmp_path / "state")], piped=True) as child:
         assert await child.read(1)

@@ -215,7 +215,7 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypat
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
 
 
-async def test_a_session_hears_of_limits_and_keeps_room_until_it_comes_back(tmp_path):
+async def test_a_session_hears_of_limits_and_keeps_its_reservation_until_it_comes_back(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer, other = await harness.peer(), await harness.peer()
         assert not peer.attached.limited
@@ -226,12 +226,12 @@ async def test_a_session_hears_of_limits_and_keeps_room_until_it_comes_back(tmp_
         ino = ino_of(await peer.create(b"f"))
 
         async def reserve(who, least):
-            found = await who.read(reserve_room=meta_pb2.ReserveRoom(ino=ino, least=least, wanted=least))
+            found = await who.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=least, wanted=least))
             return found.errno or found.count
 
         assert await reserve(peer, 32768) == 32768
         assert await reserve(other, 32768) == errno.EAGAIN
-        await peer.until(lambda: any(note.HasField("room_wanted") for note in peer.notes))
+        await peer.until(lambda: any(note.HasField("quota_wanted") for note in peer.notes))
         back = await harness.peer(session=peer.attached.session, secret=peer.attached.secret)
         assert back.attached.limited
         assert await reserve(other, 32768) == 32768
@@ -243,9 +243,9 @@ async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp
         peer = await harness.peer()
         leader_state = harness.server.leader_state
         ino = ino_of(await peer.create(b"f"))
-        pool = (await peer.read(reserve_room=meta_pb2.ReserveRoom(ino=ino, least=4096, wanted=4096))).first
+        pool = (await peer.read(reserve_quota=meta_pb2.ReserveQuota(ino=ino, least=4096, wanted=4096))).first
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=1, size=4096, len=4096)
-        commit = meta_pb2.CommitSlices(ino=ino, slices=[piece], pool=pool, room=4096)
+        commit = meta_pb2.CommitSlices(ino=ino, slices=[piece], pool=pool, reserved_bytes=4096)
         leader_state.writes.set_space_short("the test says so")
         assert (await peer.change(commit_slices=commit)).errno == errno.ENOSPC
         assert not (await peer.change(seq=peer.seq, setattr=meta_pb2.SetAttr(ino=ino, valid=1, mode=0o600))).errno

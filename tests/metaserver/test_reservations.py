@@ -31,7 +31,7 @@ class Stage:
         self.asked: list[tuple[int, int]] = []
         self.told: list[tuple[int, bool]] = []
         self.deaf: set[int] = set()
-        self.room = Reservations(self.world.txn, lambda: self.now, lambda: int(self.now * 1e9), self)
+        self.reservations = Reservations(self.world.txn, lambda: self.now, lambda: int(self.now * 1e9), self)
         self.folder = self.world.do(ops.MkDir(self.world.root, b"d", 0o755, 0, ROOT)).inode.ino
         self.files = [self.world.do(ops.Create(self.folder, name, 0o644, 0, True, ROOT)).inode.ino for name in (b"a", b"b")]
         self.sizes = [0, 0]
@@ -50,12 +50,14 @@ class Stage:
 
     def set_limit(self, limit: int) -> None:
         op = ops.SetQuota(self.world.volume, ops.QUOTA_DIRECTORY, self.folder, Limits(limit) if limit else None)
-        Observers(self.room).notify([Item(0, 0, 0, op)], [self.world.serve(op)])
+        Observers(self.reservations).notify([Item(0, 0, 0, op)], [self.world.serve(op)])
 
     def reserve(self, who: int, least: int, wanted: int = 0) -> int:
         """How much is granted; -errno when it is refused."""
         try:
-            pool, count = self.room.reserve(self.sessions[who], reads.getattr(self.world.txn, self.files[who]), least, wanted)
+            pool, count = self.reservations.reserve(
+                self.sessions[who], reads.getattr(self.world.txn, self.files[who]), least, wanted
+            )
         except FsError as refused:
             return -refused.errno
         if pool:
@@ -66,12 +68,12 @@ class Stage:
         """Append so much, out of the only pool; the errno."""
         self.seq += 1
         (pool,) = self.held[who]
-        self.room.leaves_with(self.sessions[who], self.seq, pool, size)
+        self.reservations.leaves_with(self.sessions[who], self.seq, pool, size)
         new = ops.NewSlice(0, self.sizes[who], self.slices[who], size, 0, size)
         self.slices[who] += 1
         item = Item(self.sessions[who], self.seq, 0, ops.CommitSlices(self.files[who], (new,), 0, False))
         (result,) = self.world.apply(item)
-        Observers(self.room).notify([item], [result])
+        Observers(self.reservations).notify([item], [result])
         if not result.errno:
             self.sizes[who] += size
             self.held[who][pool] -= size
@@ -79,7 +81,7 @@ class Stage:
 
     def give_back(self, who: int, size: int, grants: int) -> None:
         for pool in self.held[who]:
-            self.room.give_back(self.sessions[who], pool, size, grants)
+            self.reservations.give_back(self.sessions[who], pool, size, grants)
             self.held[who][pool] -= size
 
     @property
@@ -109,10 +111,10 @@ def test_what_is_covered_always_fits(steps: list[tuple[str, int, int, int]]) -> 
         elif step == "return" and mine:
             stage.give_back(who, min(units * UNIT, mine), 0)
         elif step == "drop":
-            stage.room.drop_session(stage.sessions[who])
+            stage.reservations.drop_session(stage.sessions[who])
             stage.held[who].clear()
         held = sum(size for pools in stage.held for size in pools.values())
-        assert stage.room.held == held
+        assert stage.reservations.held == held
         assert stage.used + held <= 24 * UNIT
 
 
@@ -157,31 +159,31 @@ def test_the_silent_are_not_waited_for() -> None:
     stage.now += SILENT_S + 1
     assert stage.reserve(1, 4 * UNIT) == 2 * UNIT
     assert stage.reserve(1, UNIT) == -errno.EDQUOT
-    stage.room.drop_session(stage.sessions[0])
+    stage.reservations.drop_session(stage.sessions[0])
     assert stage.reserve(1, UNIT) == UNIT
 
 
-def test_a_commit_that_is_refused_leaves_the_room_where_it_is() -> None:
+def test_a_commit_that_is_refused_leaves_the_reservation_where_it_is() -> None:
     stage = Stage(limit=10 * UNIT)
     stage.reserve(0, 4 * UNIT)
     stage.set_limit(UNIT)  # cut down beneath what was promised
     assert stage.commit(0, 4 * UNIT) == errno.EDQUOT
-    assert stage.room.held == 4 * UNIT
+    assert stage.reservations.held == 4 * UNIT
 
 
 def test_nothing_is_kept_where_no_limit_holds_and_all_are_told_of_changes() -> None:
     stage = Stage(limit=0)
     volume = stage.world.volume
-    stage.room.no_account_limits_bytes(volume)
-    assert not stage.room.limited(volume)
+    stage.reservations.no_account_limits_bytes(volume)
+    assert not stage.reservations.limited(volume)
     assert stage.reserve(0, UNIT) == 0
-    assert stage.room.held == 0
+    assert stage.reservations.held == 0
     stage.told.clear()
     stage.set_limit(UNIT)
     stage.set_limit(0)
-    assert stage.room.limited(volume)  # something else may have one
-    stage.room.no_account_limits_bytes(volume)
-    assert not stage.room.limited(volume)
+    assert stage.reservations.limited(volume)  # something else may have one
+    stage.reservations.no_account_limits_bytes(volume)
+    assert not stage.reservations.limited(volume)
     assert stage.told[0] == (volume, True)
     assert stage.told[-1] == (volume, False)
 

@@ -505,8 +505,8 @@ async def test_a_new_leader_renews_reservations_before_it_grants_new_ones(tmp_pa
         for back, attached in ((first, theirs), (second, mine)):
             back.frozen = True
             await back.attach(session=attached.session, secret=attached.secret, leases=True, acknowledges=True)
-        new = asyncio.create_task(first.read(reserve_room=pb.ReserveRoom(**everything)))
-        assert (await second.read(reserve_room=pb.ReserveRoom(**everything, renews=True))).count > 1 << 19
+        new = asyncio.create_task(first.read(reserve_quota=pb.ReserveQuota(**everything)))
+        assert (await second.read(reserve_quota=pb.ReserveQuota(**everything, renews=True))).count > 1 << 19
         await second.send(pb.ClientFrame(returned=[EVERYTHING]))
         assert not (await new).count
 

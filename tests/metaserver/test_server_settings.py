@@ -65,7 +65,7 @@ def test_volume_names_are_simple(name):
     assert check_volume_name("Home-2_x.y") == "Home-2_x.y"
 
 
-class Room:
+class WatchedDisk:
     def __init__(self, reserve=100):
         self.free, self.full, self.low = 10**12, "", False
         self.said = []
@@ -79,30 +79,30 @@ class Room:
 
 
 def test_space_is_short_below_the_reserve_and_over_only_well_above_it():
-    room = Room()
+    disk = WatchedDisk()
     for free, short in [(100, False), (99, True), (110, True), (124, True), (125, False), (101, False)]:
-        room.free = free
-        room.watch.look()
-        assert (room.watch.reason is not None) == short, free
-    assert [reason is None for reason in room.said] == [False, True]
+        disk.free = free
+        disk.watch.look()
+        assert (disk.watch.reason is not None) == short, free
+    assert [reason is None for reason in disk.said] == [False, True]
 
 
 def test_a_full_store_is_short_of_space():
-    room = Room()
-    room.full = "map full"
-    room.watch.look()
-    assert "map full" in room.said[0]
+    disk = WatchedDisk()
+    disk.full = "map full"
+    disk.watch.look()
+    assert "map full" in disk.said[0]
 
 
 def test_a_log_without_spare_segment_is_short_only_when_it_stays_so_and_the_disk_is_small():
-    room = Room()
-    room.low = True
+    disk = WatchedDisk()
+    disk.low = True
     for _ in range(2 * LOG_LOW_LOOKS):
-        room.watch.look()
-    assert room.watch.reason is None
-    room.free = 200 << 20
-    room.watch.look()
-    assert "log" in room.watch.reason
-    room.low = False
-    room.watch.look()
-    assert room.watch.reason is None
+        disk.watch.look()
+    assert disk.watch.reason is None
+    disk.free = 200 << 20
+    disk.watch.look()
+    assert "log" in disk.watch.reason
+    disk.low = False
+    disk.watch.look()
+    assert disk.watch.reason is None

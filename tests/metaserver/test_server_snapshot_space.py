@@ -29,7 +29,7 @@ async def test_removals_stop_before_snapshots_fill_the_reserve(tmp_path: Path, m
         ]
         monkeypatch.setattr(space, "free_bytes", lambda _: looks.append(1) or 4096)  # room for one inode
         leader.space_short("a test says so")
-        await until(lambda: len(looks) > 1)  # at least one is for the room
+        await until(lambda: len(looks) > 1)  # at least one is for the free space
 
         assert not (await peer.change(rmdir=pb.RmDir(parent=peer.root, name=b"a"))).errno
         await until(lambda: not leader.writes.may_save)

@@ -165,8 +165,8 @@ async def test_a_step_that_the_log_refuses_is_tried_again():
 
 
 async def test_only_an_open_in_a_tree_that_is_being_removed_is_refused():
-    room = asyncio.Event()  # each step waits for it
-    async with running(pace=room.wait) as parts:
+    may_step = asyncio.Event()  # each step waits for it
+    async with running(pace=may_step.wait) as parts:
         _, files = await make_tree(parts, 1)
         inside = reads.getattr(parts.bench.store, files[0])
         outside = reads.getattr(parts.bench.store, await parts.make(parts.bench.volume.root, b"e"))
@@ -174,7 +174,7 @@ async def test_only_an_open_in_a_tree_that_is_being_removed_is_refused():
         await remove(parts)
         await until(lambda: parts.sweeper.forbids(inside))
         assert not parts.sweeper.forbids(outside)
-        room.set()
+        may_step.set()
         await until(lambda: parts.inodes == 2)
 
 

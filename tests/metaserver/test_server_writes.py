@@ -265,7 +265,7 @@ async def test_when_space_is_short_only_operations_that_need_it_are_refused():
     assert writes.space_short is None
 
 
-async def test_room_waits_for_the_queue_to_shrink():
+async def test_a_writer_waits_for_the_queue_to_shrink():
     log = SlowLog()
     writes = make(log, Clock(1), queue_items=2, entry_items=1)
     await writes.wait_for_capacity()

@@ -51,7 +51,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
     "access": lambda t: [pb.Access(ino=t.file)],
     "resolve": lambda t: [pb.ResolvePath(**{"from": t.root}, path=b"file")],
     "get_lock": lambda t: [pb.GetLock(ino=t.file, type=1, last=9)],
-    "reserve_room": lambda t: [pb.ReserveRoom(ino=t.file, least=1, wanted=1)],
+    "reserve_quota": lambda t: [pb.ReserveQuota(ino=t.file, least=1, wanted=1)],
     "acquire_lease": lambda t: [pb.AcquireLease(ino=t.root, entries_max=9)],
     "create": lambda t: [pb.Create(parent=t.root, name=b"n", mode=0o644), pb.Create(parent=t.root, name=b"file")],
     "create_files": lambda t: [pb.CreateFiles(files=[pb.NewFile(parent=t.root, name=name)]) for name in (b"n", b"file")],
@@ -100,7 +100,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
     "lock_wait": lambda t: [pb.LockWait(seq=1)],
     "clone_progress": lambda t: [pb.CloneProgress(seq=1)],
-    "return_room": lambda t: [pb.ReturnRoom(pool=1, bytes=1, grants=1)],
+    "return_quota": lambda t: [pb.ReturnQuota(pool=1, bytes=1, grants=1)],
     "confirm": lambda t: [pb.Confirm()],
     "await_heard": lambda t: [pb.AwaitHeard(seq=1)],
 }

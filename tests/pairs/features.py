@@ -304,7 +304,7 @@ def far_times(place: Place) -> Check:
 
 
 def holes(place: Place) -> Check:
-    """The file grows by a hole, gets room beyond its end, and loses some in the middle."""
+    """The file grows by a hole, gets space beyond its end, and loses some in the middle."""
     size = len(place.contents)
     fd = os.open(place.file, os.O_RDWR)
     try:

@@ -31,7 +31,7 @@ TIMING = Timing()
 #: Every entry fills a batch, so nothing is held back.
 UNBATCHED = Flow(batch_bytes=0)
 #: No new segment in the middle of a test, and little in memory, so that the disk is read.
-ROOMY = RaftLogOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
+LARGE_LOG = RaftLogOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, retain_bytes=0)
 
 
 @dataclass
@@ -129,7 +129,7 @@ class Lab:
         base: tuple[int, int] | None = None,
         flow: Flow | None = None,
         seed: int = 1,
-        options: RaftLogOptions = ROOMY,
+        options: RaftLogOptions = LARGE_LOG,
     ) -> None:
         """`terms`: of the log's entries from 1 (or after `base`: index and term) on; `term` is at least the last of these."""
         self.disk = FaultyDisk()

@@ -172,18 +172,18 @@ async def test_a_batch_is_bounded() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "room"),
+    ("options", "capacity"),
     [(LocalOptions(wal=MEDIUM, queue_entries_max=5), 5), (LocalOptions(wal=MEDIUM, queue_bytes_max=320), 10)],
 )
-async def test_a_full_queue_refuses_and_takes_again_later(options: LocalOptions, room: int) -> None:
+async def test_a_full_queue_refuses_and_takes_again_later(options: LocalOptions, capacity: int) -> None:
     disk, state = FaultyDisk(), Counter()
     replicator = await started(disk, state, options)
-    taken = [replicator.propose(b"") for _ in range(room)]
+    taken = [replicator.propose(b"") for _ in range(capacity)]
     with pytest.raises(Refused) as refused:
         await replicator.propose(b"")
     assert refused.value.errno == errno.EAGAIN
     await asyncio.gather(*taken)
-    assert await replicator.propose(b"") == room + 1
+    assert await replicator.propose(b"") == capacity + 1
     await replicator.stop()
 
 
@@ -344,11 +344,11 @@ async def test_low_space_is_reported_and_looked_at_again() -> None:
         clock=lambda: now[0],
     )
 
-    def no_room(fd: int, size: int) -> None:
+    def no_space(fd: int, size: int) -> None:
         if size == 512 << 10:
             raise OSError(errno.ENOSPC, "no space left on device")
 
-    allocate, disk.allocate = disk.allocate, no_room  # type: ignore[method-assign]
+    allocate, disk.allocate = disk.allocate, no_space  # type: ignore[method-assign]
     await replicator.start()
     assert not replicator.space_low
     assert await replicator.propose(bytes(100 << 10)) == 1

@@ -275,10 +275,10 @@ def test_no_space_for_a_segment_refuses_and_says_so_before() -> None:
     wal = opened(disk)
     kept = fill(wal, 6)
 
-    def no_room(fd: int, size: int) -> None:
+    def no_space(fd: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "no space left on device")
 
-    allocate, disk.allocate = disk.allocate, no_room  # type: ignore[method-assign]
+    allocate, disk.allocate = disk.allocate, no_space  # type: ignore[method-assign]
     warned_at = 0
     with pytest.raises(Refused):  # noqa: PT012 (which of them is refused depends on the format)
         for _ in range(1000):

@@ -146,14 +146,14 @@ async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -
     assert await mount.cached(INO + 2) == BLOCK
 
 
-@pytest.mark.parametrize("code", [requests.NO_ROOM, requests.STORE_AWAY, errno.EIO])
+@pytest.mark.parametrize("code", [requests.NO_SPACE, requests.STORE_AWAY, errno.EIO])
 async def test_a_warm_up_says_why_it_fails(world: World, code: int) -> None:
     await world.write({INO: bytes(BLOCK)})
     if code == requests.STORE_AWAY:
         world.store.fail_gets = [ObjectStoreError("away", transient=True)] * 10_000
     elif code == errno.EIO:
         world.store.objects = {key: b"x" + data[1:] for key, data in world.store.objects.items()}
-    mount = world.mount(free=1 if code == requests.NO_ROOM else 0)
+    mount = world.mount(free=1 if code == requests.NO_SPACE else 0)
     with pytest.raises(FsError) as caught:
         await mount.warmer.act(Action.FETCH, INO, 0)
     assert caught.value.errno == code

@@ -66,16 +66,16 @@ class ObjectSteps:
             self._run(step, partial(objects.read, why_bad, table, rows, digests_of, known, lambda size: advance(size, total)))
 
     def _run(self, step: str, work: Callable[[Findings], Iterable[Fault]]) -> None:
-        found_before, room = self.other.found, FAULTS_MAX - len(self.faults)
+        found_before, remaining = self.other.found, FAULTS_MAX - len(self.faults)
         if self.steps.has(step):
             faults, found, sums = self.steps.load(step)
         else:
-            faults = list(islice(work(own := Findings()), room))
+            faults = list(islice(work(own := Findings()), remaining))
             found, sums = self.other.found - found_before, [getattr(own, name) for name in _SUMS]
-            is_whole = not (own.trouble or self.other.trouble or len(faults) == room)
+            is_whole = not (own.trouble or self.other.trouble or len(faults) == remaining)
             if is_whole and (step == self._listing or self.steps.has(self._listing)):  # reads skip the listing's faults
                 self.steps.save(step, [faults, found, sums])
-        self.faults.extend(starmap(Fault, faults[:room]))
+        self.faults.extend(starmap(Fault, faults[:remaining]))
         self.other.found = found_before + found
         for name, value in zip(_SUMS, sums, strict=True):
             setattr(self.findings, name, getattr(self.findings, name) + value)

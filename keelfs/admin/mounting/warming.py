@@ -33,7 +33,7 @@ _REFUSALS: Final = {
 }
 #: Errors after which it is useless to go on.
 _STOPS: Final = {
-    requests.NO_ROOM: (
+    requests.NO_SPACE: (
         "the cache cannot be written: the mount's --cache-size is too small (a number without a unit counts bytes), "
         "the disk has less free space than --cache-free, or the disk fails; see the mount's log"
     ),
@@ -84,7 +84,7 @@ class Report:
     changed: int = 0
     to_copy: int = 0
     copies: int = 0
-    has_evicted: bool = False  # the cache has lacked room at some time
+    has_evicted: bool = False  # the cache has been full at some time
     failed: set[str] = field(default_factory=set)
     failures: list[tuple[str, str]] = field(default_factory=list)
     stopped: str = ""

@@ -28,7 +28,7 @@ from keelfs.protos import admin_pb2
 #: The number for the default limits of users and groups.
 NEW: Final = 2**32 - 1
 KINDS: Final = ("directory", "user", "group")
-#: The free room that a new exclusive lease needs (metaserver/lease/headroom.py, which is slow to import).
+#: The headroom that a new exclusive lease needs (metaserver/lease/headroom.py, which is slow to import).
 LEASE_BYTES: Final = 128 << 20
 LEASE_INODES: Final = 24_576
 

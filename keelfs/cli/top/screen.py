@@ -122,12 +122,12 @@ def _table(columns: Sequence[_Column], rows: Sequence[Any], width: int, sort: st
     widths = {one: max(map(cell_len, cells[one])) for one in columns}
     name, *others = columns
 
-    def room() -> int:
+    def available() -> int:
         return width - sum(widths[one] + len(_GAP) for one in others)
 
-    while others and room() < min(widths[name], _NAME_CELLS_MIN):
+    while others and available() < min(widths[name], _NAME_CELLS_MIN):
         others.remove(max(others, key=lambda one: -1 if sort and one.sort == sort else one.rank))
-    name_cells = max(min(room(), max(widths[name], _NAME_CELLS_MIN)), 1)
+    name_cells = max(min(available(), max(widths[name], _NAME_CELLS_MIN)), 1)
     lines = []
     for at in range(len(rows) + 1):
         parts = {name: _name_cell(cells[name][at], name_cells)} | {one: cells[one][at].rjust(widths[one]) for one in others}
@@ -169,16 +169,16 @@ def _operations(seen: pb.OverviewReply, count: int) -> list[tuple[str, pb.Rate]]
     return [(place, one) for (place, rates), shown in zip(places.items(), counts, strict=True) for one in rates[:shown]]
 
 
-def _shares(wanted: Sequence[int], room: int, weights: Sequence[int] = ()) -> list[int]:
-    """Divide `room` in rounds. In each, everyone gets its weight, or what it still wants."""
+def _shares(wanted: Sequence[int], available: int, weights: Sequence[int] = ()) -> list[int]:
+    """Divide `available` in rounds. In each, everyone gets its weight, or what it still wants."""
     given = [0] * len(wanted)
     turns = [at for at in range(len(wanted)) for _ in range(weights[at] if weights else 1)]
     for at in itertools.cycle(turns):
-        if room <= 0 or given == list(wanted):
+        if available <= 0 or given == list(wanted):
             break
         if given[at] < wanted[at]:
             given[at] += 1
-            room -= 1
+            available -= 1
     return given
 
 

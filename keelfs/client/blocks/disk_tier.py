@@ -89,13 +89,13 @@ class DiskTier:
                 self._absent_until_s.put(ref, self._clock.time() + _ABSENT_S)
         elif fetch.is_warming:
             return found._replace(is_on_disk=bool(await self._write(ref, found.start, found.stored, is_read=False)))
-        elif self._has_room:
+        elif self._has_space:
             self._write(ref, found.start, found.stored)
         return found
 
     def written(self, ref: BlockRef, data: Buffer) -> None:
         """Keep an object that this process has uploaded, but only in free space: it may never be read."""
-        if self._has_room:
+        if self._has_space:
             self._write(ref, 0, data, displaces=False)
 
     async def settle(self) -> None:
@@ -108,7 +108,7 @@ class DiskTier:
         self._open.close()
 
     @property
-    def _has_room(self) -> bool:
+    def _has_space(self) -> bool:
         return self._writing_bytes < self._memory.limit_bytes // 4
 
     def _write(

@@ -91,7 +91,7 @@ class BlockMemory:
         return run
 
     def reserve(self, size: int) -> None:
-        """Make room for data that is kept elsewhere. A negative size gives the room back."""
+        """Make room for data that is kept elsewhere. A negative size gives the memory back."""
         self._reserved += size
         if self.used + self._reserved > self.limit_bytes:
             self._make_room()

@@ -156,7 +156,7 @@ class DirCache:
         self._dirs.clear()
         self.pinned.clear()
 
-    # room
+    # eviction
 
     def grown(self, directory: Directory, entries: int) -> None:
         """`directory` grew by about `entries`. Windows limit their own size."""

@@ -51,7 +51,7 @@ class Lookahead:
         self._credit = -READS_MIN * FILES_PER_READ  # entries
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return self._bytes < _BYTES_MAX
 
     @property

@@ -14,7 +14,7 @@ _FIRST_NAMES: Final = 1 << 16
 
 
 class NameFilter:
-    __slots__ = ("_layers", "_mask", "_room")
+    __slots__ = ("_layers", "_mask", "_remaining")
 
     def __init__(self, names: Iterable[bytes] = ()) -> None:
         expected = len(names) * 2 if isinstance(names, dict | set | list) else 0
@@ -24,9 +24,9 @@ class NameFilter:
             self.add(name)
 
     def add(self, name: bytes) -> None:
-        if not self._room:
+        if not self._remaining:
             self._grow(2 * (self._mask + 1) // _BITS_PER_NAME)
-        self._room -= 1
+        self._remaining -= 1
         bits, mask = self._layers[-1]
         first = hash(name)
         step = (first >> 32) | 1
@@ -47,6 +47,6 @@ class NameFilter:
         return False
 
     def _grow(self, names: int) -> None:
-        self._room = 1 << (names - 1).bit_length()
-        self._mask = self._room * _BITS_PER_NAME - 1
+        self._remaining = 1 << (names - 1).bit_length()
+        self._mask = self._remaining * _BITS_PER_NAME - 1
         self._layers.append((bytearray((self._mask + 1) >> 3), self._mask))

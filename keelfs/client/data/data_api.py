@@ -63,7 +63,7 @@ class FileData(Protocol):
         """Whether to flush before this write, so that appended and other data are not mixed."""
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
-        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for room."""
+        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space."""
 
     def growth(self, offset: int, length: int) -> int | None:
         """Number of bytes in a range without stored or dirty data. None: not known, call `locate` first."""

@@ -73,7 +73,7 @@ class DirtyFile:
         while data:
             extents = self._open.setdefault(chunk, [])
             at = bisect_right(extents, pos, key=_pos)
-            room = (extents[at].pos if at < len(extents) else CHUNK_BYTES) - pos
+            available = (extents[at].pos if at < len(extents) else CHUNK_BYTES) - pos
             extent = extents[at - 1] if at else None
             if extent is None or pos > extent.end or (append and not extent.appended):
                 extent = DirtyExtent(chunk, pos, self._block_bytes, appended=append)
@@ -81,7 +81,7 @@ class DirtyFile:
             elif pos < extent.pos + extent.frozen:
                 self._close_extent(extent)  # D3
                 continue
-            part = data[:room]
+            part = data[:available]
             grown += extent.put(pos - extent.pos, part)
             extent.use = extent.length
             if extent.length - extent.frozen >= self._block_bytes:

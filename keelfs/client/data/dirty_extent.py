@@ -94,7 +94,7 @@ class DirtyExtent:
         block = self.blocks[number]
         return 0 if block is None else len(block) if type(block) is bytearray else self.block_bytes
 
-    def room(self, number: int) -> memoryview | None:
+    def backing(self, number: int) -> memoryview | None:
         """A block's buffer, if that has room for a trailer."""
         block = self.blocks[number]
         return memoryview(block.obj) if type(block) is memoryview else None
@@ -172,7 +172,7 @@ class Pack:
         """Bytes of memory that count for block `number`, always 0: as many as its extents took."""
         return 0 if self.blocks[number] is None else self._held
 
-    def room(self, number: int) -> None:
+    def backing(self, number: int) -> None:
         return None
 
     def uploaded(self, number: int) -> None:

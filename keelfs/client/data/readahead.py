@@ -4,7 +4,7 @@ The kernel does its own read-ahead, and splits and reorders the requests of prog
 tolerance. Several programs may read one file at once.
 
 All streams of a process share one amount of memory. A stream fetches only what it has room for, so nothing is dropped before it
-is read. Its window grows only while its reads have to wait. With little room, it fetches parts of blocks.
+is read. Its window grows only while its reads have to wait. With little memory, it fetches parts of blocks.
 
 Threads often divide a file among themselves. So a stream does not fetch ahead beyond the offset at which another one began.
 """
@@ -83,12 +83,12 @@ class Streams:
 
 
 class ReadAhead:
-    """Divides the memory among the streams of all files. `room`: its present size in bytes. `clock`: monotonic seconds."""
+    """Divides the memory among the streams of all files. `capacity`: its present size in bytes. `clock`: monotonic seconds."""
 
-    def __init__(self, block_bytes: int, window_max: int, room: Callable[[], int], clock: Callable[[], float]) -> None:
+    def __init__(self, block_bytes: int, window_max: int, capacity: Callable[[], int], clock: Callable[[], float]) -> None:
         self._block_bytes = block_bytes
         self._window_max = window_max
-        self._room = room
+        self._capacity = capacity
         self._clock = clock
         self._active_s: OrderedDict[Stream, float] = OrderedDict()  # when each has last advanced, oldest first
         self._claimed = 0
@@ -101,9 +101,9 @@ class ReadAhead:
             stream.unit = stream.unit or self._block_bytes
             return stop, stop
         self._renew(stream)
-        room = self._room()
+        capacity = self._capacity()
         # An equal part of the memory, as far as the other streams have given it back.
-        share = min(room // len(self._active_s), room - self._claimed + stream.claim)
+        share = min(capacity // len(self._active_s), capacity - self._claimed + stream.claim)
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)

@@ -69,7 +69,7 @@ class Transfers:
             if shares is None
             else BorrowedBudget(shares.budget, memory, 2 * settings.block_bytes)
         )
-        self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._room_to_read_ahead, clock.time)
+        self.read_ahead = ReadAhead(settings.block_bytes, settings.window_bytes_max, self._memory_for_read_ahead, clock.time)
         self.fetches, self.uploads = Waits(), Waits()  # without those of compaction
 
         self._store = StoreTier(store, settings, requests("fetch", settings.requests_max, down), urls)
@@ -126,7 +126,7 @@ class Transfers:
             "group_misses": group.misses if group else 0,
         }
 
-    def _room_to_read_ahead(self) -> int:
+    def _memory_for_read_ahead(self) -> int:
         """The rest is for streams that begin, random reads, writes to the disk cache, and the buffers of connections."""
         taken = self.budget.used + (self._group.memory.used if self._group else 0)
         return max(self._memory.limit_bytes - taken, 0) * 2 // 3

@@ -67,14 +67,14 @@ class Uploader:
         self.uploaded_bytes = 0
 
     async def put(
-        self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool], room: memoryview | None = None
+        self, slice_id: int, number: int, payload: Buffer, given_up: Callable[[], bool], backing: memoryview | None = None
     ) -> bytes:
         """Make a block durable, and return its digest for the commit. Raises FsError if the store refuses, the deadline
-        has passed, or `given_up` returns true. `room`: the payload's buffer, if the object's trailer fits behind it."""
+        has passed, or `given_up` returns true. `backing`: the payload's buffer, if the object's trailer fits behind it."""
         ref, wait = BlockRef(slice_id, number, len(payload)), self._waits.begin()
         key = object_key(self._settings.volume, *ref)
         try:
-            encoded = await self._upload(key, ref, payload, room, given_up)
+            encoded = await self._upload(key, ref, payload, backing, given_up)
             self.uploaded_bytes += len(payload)
             if self._stored is not None:
                 await self._stored(ref, encoded)
@@ -102,7 +102,7 @@ class Uploader:
         await self._background.wait()
 
     async def _upload(
-        self, key: str, ref: BlockRef, payload: Buffer, room: memoryview | None, given_up: Callable[[], bool]
+        self, key: str, ref: BlockRef, payload: Buffer, backing: memoryview | None, given_up: Callable[[], bool]
     ) -> Encoded:
         """Encodes once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes. The
         object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
@@ -113,10 +113,10 @@ class Uploader:
             if encoded is None:
                 await held.enter_async_context(self._encoded_turns)
                 if len(payload) < SEGMENT_BYTES and not self._settings.codec.is_encrypted:  # only a thread may read a new key
-                    encoded = self._encode(ref, payload, room)  # faster than the way to a thread
+                    encoded = self._encode(ref, payload, backing)  # faster than the way to a thread
                 else:
-                    encoded = await self._requests.workers.run(self._encode, ref, payload, room)
-                if room is None or memoryview(encoded.data).obj is not room.obj:
+                    encoded = await self._requests.workers.run(self._encode, ref, payload, backing)
+                if backing is None or memoryview(encoded.data).obj is not backing.obj:
                     self._memory.reserve(len(encoded.data))
                     held.callback(self._memory.reserve, -len(encoded.data))
             return await renewing_urls(partial(self._request, key, ref, payload, encoded))
@@ -132,9 +132,9 @@ class Uploader:
 
     # in worker threads
 
-    def _encode(self, ref: BlockRef, payload: Buffer, room: memoryview | None) -> Encoded:
+    def _encode(self, ref: BlockRef, payload: Buffer, backing: memoryview | None) -> Encoded:
         block_id = BlockId(self._settings.uuid, *ref)
-        data = self._settings.codec.encode(payload, block_id, room)
+        data = self._settings.codec.encode(payload, block_id, backing)
         return Encoded(data, prove(data, block_id))
 
     def _put(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:

@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
-#: How often a commit is tried again after making room for it. Other mounts may take that room.
+#: How often a commit is tried again after making room for it. Other mounts may take that space.
 RELIEFS_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -58,7 +58,7 @@ class WriteLog(Protocol):
     mark: int
 
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
-        """Returns an awaitable if the writer has to wait for room."""
+        """Returns an awaitable if the writer has to wait for buffer space."""
 
     def dated(self, mtime_ns: int) -> None:
         """The next commit gives the file this time."""
@@ -130,7 +130,7 @@ class Writer:
         self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
-        """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for room."""
+        """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for buffer space."""
         if self._failed:
             raise self._failure()
         if not data:
@@ -222,11 +222,11 @@ class Writer:
     async def _upload(self, carrier: Carrier, number: int) -> None:
         payload = carrier.blocks[number]
         assert payload is not None
-        size, room = carrier.held(number), carrier.room(number)
+        size, backing = carrier.held(number), carrier.backing(number)
         try:
             if not carrier.slice:
                 await self._number(carrier)
-            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, room)
+            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, backing)
             carrier.uploaded(number)
         except FsError as error:
             if not carrier.gone:
@@ -411,7 +411,7 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     for carrier, group in groupby(extents, key=attrgetter("carrier")):
         together = list(group)
         size = sum(extent.use for extent in together if extent.is_inline and not extent.write_back)
-        size += len(carrier.digests) * DIGEST_BYTES  # they take room in the request, too
+        size += len(carrier.digests) * DIGEST_BYTES  # they take space in the request, too
         is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
         # One append may have crossed the end of a chunk. The log needs it in one commit.
         is_full = is_full and not (together[0].appended and not together[0].pos)

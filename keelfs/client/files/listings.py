@@ -396,17 +396,17 @@ class Listings:
         """Fetch a directory for `known_map`, as far as there is room. Returns its entries, if all are cached."""
         while ino in self._walks:
             await asyncio.wait([self._walks[ino]])
-        await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, lambda: self._has_room))])
+        await asyncio.wait([self._start_walk(ino, self._fetch_chunks(ino, lambda: self._has_capacity))])
         directory = self._dirs.get(ino)
         return list(directory.names.values()) if directory is not None and directory.complete else None
 
     @property
-    def _has_room(self) -> bool:
-        return self._ahead.has_room and self._meta.attachment.cached_opens and not self._cache.always_asks
+    def _has_capacity(self) -> bool:
+        return self._ahead.has_capacity and self._meta.attachment.cached_opens and not self._cache.always_asks
 
     @property
     def _looks_ahead(self) -> bool:
-        return self._ahead.is_paid and self._has_room
+        return self._ahead.is_paid and self._has_capacity
 
     def _wants_chunks(self, directory: Directory) -> bool:
         """Whether the next page of this listing is the next one of the lookahead as well."""

@@ -182,8 +182,8 @@ class MetadataCache:
             self.on_lock_granted(notification.lock_granted.seq)
         elif what == "limits_changed":
             self.reservation.limits_changed(notification.limits_changed.limited)
-        elif what == "room_wanted":
-            self.reservation.wanted(notification.room_wanted.pool)
+        elif what == "quota_wanted":
+            self.reservation.wanted(notification.quota_wanted.pool)
         elif what == "inval_directory":
             self._leased_elsewhere(notification.inval_directory.ino)
         elif what == "inval_entry":

@@ -179,7 +179,7 @@ class QuotaReservation:
         cover = self._covers.get(file.ino)
         least = units(growth) if cover is None else cover.lacks(growth) - cover.pool.idle
         wanted = least + (cover.pool.step if cover is not None else STEP_MIN)
-        response = await self._meta.read(pb.Request(reserve_room=pb.ReserveRoom(ino=file.ino, least=least, wanted=wanted)))
+        response = await self._meta.read(pb.Request(reserve_quota=pb.ReserveQuota(ino=file.ino, least=least, wanted=wanted)))
         pool = self._add_grant(response)
         if self._renewal:
             return pool, False
@@ -310,9 +310,9 @@ class QuotaReservation:
     def _begin_renewal(self) -> None:
         """Request the quota of all accepted data again."""
         needs = [(ino, cover.held, 0) for ino, cover in self._covers.items() if cover.held]
-        needs += [(one.commit_slices.ino, one.commit_slices.room, one.seq) for one in self._commits.values()]
+        needs += [(one.commit_slices.ino, one.commit_slices.reserved_bytes, one.seq) for one in self._commits.values()]
         for ino, size, seq in needs:
-            request = pb.Request(reserve_room=pb.ReserveRoom(ino=ino, least=size, renews=True, commit=seq))
+            request = pb.Request(reserve_quota=pb.ReserveQuota(ino=ino, least=size, renews=True, commit=seq))
             self._renewal[self._meta.read(request)] = ino
         if needs:
             self.run_in_background(self._finish_renewal(self._renewal), "reserving quota for written data again")
@@ -344,7 +344,7 @@ class QuotaReservation:
         if pool is not None:
             size, grants = pool.idle, pool.grants
             pool.idle, pool.step = 0, STEP_MIN
-        returning = pb.Request(return_room=pb.ReturnRoom(pool=number, bytes=size, grants=grants))
+        returning = pb.Request(return_quota=pb.ReturnQuota(pool=number, bytes=size, grants=grants))
         self.run_in_background(self._meta.read(returning), "returning reserved quota")
 
     def close(self) -> None:

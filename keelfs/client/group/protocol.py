@@ -136,9 +136,9 @@ async def read_answer(channel: Channel, into: Transfer | None) -> bool | bytes:
         if kind == Kind.DATA and into is not None:
             if rest and total == length == len(rest) and into.take(rest):
                 return True
-            if rest or (room := into.room(total, length)) is None:
+            if rest or (target := into.buffer_for(total, length)) is None:
                 break
-            await channel.receive_bulk(room, into.advance)
+            await channel.receive_bulk(target, into.advance)
             if into.is_complete:
                 return True
         elif kind == Kind.NO or (kind == Kind.YES and into is None):

@@ -38,7 +38,7 @@ class Transfer:
     def is_complete(self) -> bool:
         return 0 < self.filled == len(self.data)
 
-    def room(self, total: int, length: int) -> memoryview | None:
+    def buffer_for(self, total: int, length: int) -> memoryview | None:
         """Where the next `length` of `total` bytes go. None if the numbers are impossible."""
         if not self.data and total <= self.limit:
             self.data = buffers.allocate(total)

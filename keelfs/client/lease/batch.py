@@ -45,7 +45,7 @@ class Batch:
         self._directories: set[int] = set()
         self._cred: pb.Cred | None = None
         self._inline_bytes = 0
-        self._pool = self._room = 0  # the quota that its commits have reserved, as in CommitSlices
+        self._pool = self._reserved_bytes = 0  # the quota that its commits have reserved, as in CommitSlices
         self._at_ns = self._seen = 0  # as in Request: of the last change, and of the first
 
     @property
@@ -89,10 +89,10 @@ class Batch:
         inline_bytes = self._inline_bytes + (0 if commit.spills else piece.size)  # this also keeps large files out
         if piece.chunk or piece.pos or not piece.slice or inline_bytes > INLINE_MAX:
             return False
-        if commit.room:
-            if self._room and commit.pool != self._pool:
+        if commit.reserved_bytes:
+            if self._reserved_bytes and commit.pool != self._pool:
                 return False
-            self._pool, self._room = commit.pool, self._room + commit.room
+            self._pool, self._reserved_bytes = commit.pool, self._reserved_bytes + commit.reserved_bytes
         file.commit, file.attr, self._inline_bytes = commit, attr, inline_bytes
         return True
 
@@ -110,7 +110,7 @@ class Batch:
         request = pb.Request(at_ns=self._at_ns, seen=self._seen)
         message, inline_bytes = request.create_files, 0
         message.cred.CopyFrom(self._cred or pb.Cred())
-        message.pool, message.room = self._pool, self._room
+        message.pool, message.reserved_bytes = self._pool, self._reserved_bytes
         for ino, file in self._files.items():
             create, attr, new = file.create.create, Attr(file.attr), message.files.add()
             new.parent, new.name, new.ino, new.mode, new.umask = create.parent, create.name, ino, create.mode, create.umask

@@ -70,7 +70,7 @@ class _NoBudgets(Removals):
 
 
 class _Unlimited(UsageAccounting):
-    """Accepts everything and counts nothing. The leader keeps room below quotas (metaserver/lease/headroom.py)."""
+    """Accepts everything and counts nothing. The leader keeps headroom below quotas (metaserver/lease/headroom.py)."""
 
     removals = _NoBudgets()
 

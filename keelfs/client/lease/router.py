@@ -123,7 +123,7 @@ class Router:
         ino = request.lookup.parent if kind == "lookup" else getattr(request, kind).ino
         answer = self._read_here(kind, message) if ino in self.state.inodes else None
         answer = answer or self.journal.after(self._needed(ino, request), partial(self._ask, request, tick))
-        if kind == "reserve_room" and request.reserve_room.renews:
+        if kind == "reserve_quota" and request.reserve_quota.renews:
             self.held.report_after(answer)
         return answer
 

@@ -105,13 +105,13 @@ class MetaSliceService:
         request = _commit(ino, slices, mtime_ns, kill_priv, False, spills, dated)
         change, reservation = request.commit_slices, self._reservation
         if reservation is not None and reservation.limited:
-            change.pool, change.room = reservation.leaves(ino, len(data))
+            change.pool, change.reserved_bytes = reservation.leaves(ino, len(data))
         response = self._client.commit_here(request)
         self.settled(number)
         if response is not None:
             return Attr(response.attr), slices
         if reservation is not None and reservation.limited:
-            reservation.came_back(ino, len(data), change.pool, change.room)
+            reservation.came_back(ino, len(data), change.pool, change.reserved_bytes)
         return None
 
     def _send(
@@ -124,7 +124,7 @@ class MetaSliceService:
         length = sum(one.length for one in part)
         pool, quota_bytes = self._reservation.leaves(ino, length)
         if quota_bytes:
-            request.commit_slices.pool, request.commit_slices.room = pool, quota_bytes
+            request.commit_slices.pool, request.commit_slices.reserved_bytes = pool, quota_bytes
         answer = self._client.change(request)
         if quota_bytes:
             self._reservation.sent(request, answer)

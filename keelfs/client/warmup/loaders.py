@@ -16,7 +16,7 @@ from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.warmup.blocks import WarmupBlock
-from keelfs.client.warmup.requests import DISK_OUT, NO_ROOM, NOT_IN_GROUP, RELAYED
+from keelfs.client.warmup.requests import DISK_OUT, NO_SPACE, NOT_IN_GROUP, RELAYED
 
 if TYPE_CHECKING:
     from keelfs.client.group.cache_group import CacheGroup
@@ -53,7 +53,7 @@ class Loader(abc.ABC):
         return False
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """False for a while after a block was refused."""
         return self._clock.time() >= self._full_until_s
 
@@ -107,7 +107,7 @@ class DiskLoader(Loader):
         except NoUrl as error:
             raise FsError(RELAYED, str(error)) from error
         self._refused()
-        raise FsError(NO_ROOM if self.cache.is_in_service else DISK_OUT, f"the disk cache cannot keep {block.key}")
+        raise FsError(NO_SPACE if self.cache.is_in_service else DISK_OUT, f"the disk cache cannot keep {block.key}")
 
 
 class GroupLoader(Loader):

@@ -85,6 +85,6 @@ class ModelPrefetch:
             while (chunk := done.find(0, reading.chunk)) >= 0 or (chunk := done.find(0)) >= 0:
                 done[chunk] = True
                 for block in await self._blocks.of(ino, chunk * CHUNK_BYTES):
-                    if not self._loader.has_room:
+                    if not self._loader.has_capacity:
                         return
                     await self._loader.start(block)

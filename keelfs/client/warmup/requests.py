@@ -23,7 +23,7 @@ PIECE_BYTES: Final = 8 << 20
 NO_CACHE: Final = errno.ENOMEDIUM
 NO_GROUP: Final = errno.ENXIO
 NOT_IN_GROUP: Final = errno.EHOSTDOWN  # the block's owner has not kept it
-NO_ROOM: Final = errno.ENOSPC
+NO_SPACE: Final = errno.ENOSPC
 DISK_OUT: Final = errno.ENODEV  # it hangs or fails
 TOO_MANY_PINS: Final = errno.EDQUOT
 STORE_AWAY: Final = errno.EAGAIN
@@ -54,7 +54,7 @@ class Answer(NamedTuple):
     cached: int = 0  # after the action
     pinned: int = 0
     changed: int = 0  # fetched, or evicted
-    evictions: int = 0  # blocks that the cache has removed for lack of room, since the mount began
+    evictions: int = 0  # blocks that the cache has removed for lack of space, since the mount began
     to_copy: int = 0  # 1 for FINISH on a mount with passthrough
     copies: int = 0  # 1 for CHECK of the first piece, if the file has a passthrough copy
 

@@ -122,7 +122,7 @@ class SamplePrefetch:
 
     @property
     def _is_wanted(self) -> bool:
-        return self._loader.has_room and self._clock.time() - self._missed_s <= _PAUSE_S
+        return self._loader.has_capacity and self._clock.time() - self._missed_s <= _PAUSE_S
 
     async def _work(self) -> None:
         while self._waiting and self._is_wanted:
@@ -140,7 +140,7 @@ class SamplePrefetch:
         asking = [self._blocks.of(ino, 0) for ino, blocks in known.items() if blocks is None]
         maps = await asyncio.gather(*asking, asyncio.sleep(0), return_exceptions=True)
         for block in (block for one in (*known.values(), *maps) if isinstance(one, list) for block in one):
-            if self._loader.has_room and not self._started.get(block.ref):
+            if self._loader.has_capacity and not self._started.get(block.ref):
                 self._started.put(block.ref, True)
                 if await self._loader.start(block) is not None:
                     self._loaded_bytes += block.ref.size

@@ -256,7 +256,7 @@ def work(value: bytes) -> int:
     return _RECORD_WORK + (count if count <= _FEW else len(numbers(value)) + count // _EXTENTS_PER_SLICE)
 
 
-def require_room(index: int, old: bytes, new: bytes) -> None:
+def require_capacity(index: int, old: bytes, new: bytes) -> None:
     """EFBIG if a chunk grows beyond its limits. A chunk that was loaded from a dump may be beyond them already."""
     count = len(new) // RECORD_BYTES
     if count > EXTENTS_MAX and len(new) > len(old):

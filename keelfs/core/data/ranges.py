@@ -7,7 +7,7 @@ Copying, allocating, zeroing and punching accept ranges of any length, but do on
 STEP_RECORDS records and STEP_EXTENTS extents, so that other requests are not delayed. The caller continues from there.
 
 A shift cannot be split. Beyond SHIFTED_CHUNKS_MAX chunks or SHIFTED_EXTENTS_MAX extents it is refused with EFBIG, like any
-change that takes a chunk beyond its limits (extents.require_room). The inline bytes of a record are sent in one answer, so
+change that takes a chunk beyond its limits (extents.require_capacity). The inline bytes of a record are sent in one answer, so
 there are at most INLINE_CHUNK_MAX.
 """
 
@@ -171,7 +171,7 @@ def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[
         row = rows.get(one.last, [])
         if row or one.value != EMPTY:
             change = _change(one, extents.replace(one.value, one.start, one.end, row), extents.distinct(row))
-            changes.append(_require_inline_room(change, errno.EOPNOTSUPP))
+            changes.append(_require_inline_capacity(change, errno.EOPNOTSUPP))
     return changes
 
 
@@ -195,7 +195,7 @@ def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[C
         if old != new:
             freed = extents.unheld(new, extents.slices(old))
             change = _change(ChunkRange(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(row))
-            changes.append(_require_inline_room(change, errno.EFBIG))
+            changes.append(_require_inline_capacity(change, errno.EFBIG))
     return changes
 
 
@@ -266,12 +266,12 @@ def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
 def _change(before: ChunkRange, after: Spliced, slices: Sequence[Held] = ()) -> Change:
     """`slices`: those that the new contents refer to."""
     old = before.value
-    extents.require_room(before.last, old, after.value)
+    extents.require_capacity(before.last, old, after.value)
     allocated = extents.growth(before.last, old, after.value) * (before.last - before.first + 1)
     return Change(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
 
 
-def _require_inline_room(change: Change, refusal: int) -> Change:
+def _require_inline_capacity(change: Change, refusal: int) -> Change:
     """The change, refused if the record would hold more inline data than fits in one answer."""
     gained = any(one.inline for one in change.gained)
     if gained and extents.inline_bytes(change.value) > INLINE_CHUNK_MAX:

@@ -88,7 +88,7 @@ def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None
     return inode._replace(xattr_bytes=listing, attribute_bytes=size)
 
 
-def require_room(txn: ReadTxn, before: Inode, after: Inode) -> None:
+def require_capacity(txn: ReadTxn, before: Inode, after: Inode) -> None:
     """ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
     if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
         raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")

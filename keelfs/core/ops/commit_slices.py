@@ -93,7 +93,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     before = _chunks(txn, inode, slices)
     laid = _lay(before, inode.size, slices)
     if laid.inline and inode.allocated:  # a first commit is within both limits
-        _require_inline_room(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
+        _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
     gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
     mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
     decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
@@ -206,7 +206,7 @@ def _further_owners(before: dict[int, bytes], slices: Sequence[NewSlice]) -> lis
     return gained
 
 
-def _require_inline_room(laid: _Laid, limit: int) -> None:
+def _require_inline_capacity(laid: _Laid, limit: int) -> None:
     """Check that the inline data of each chunk fits in one answer."""
     for index, value in laid.chunks.items():
         if extents.inline_bytes(value) > limit:
@@ -239,7 +239,7 @@ def _lay(before: dict[int, bytes], size: int, slices: Sequence[NewSlice]) -> _La
     allocated = 0
     for index, old in before.items():
         value, ended = extents.splice(old, *written[index])
-        extents.require_room(index, old, value)
+        extents.require_capacity(index, old, value)
         chunks[index] = value
         freed += ended
         allocated += extents.growth(index, old, value)

@@ -47,7 +47,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     after = extents.replace(value, start, end, row)
     if len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
-    extents.require_room(op.chunk, value, after.value)
+    extents.require_capacity(op.chunk, value, after.value)
     more, written = extents.growth(op.chunk, value, after.value), None
     if op.fills:
         require_mutable(inode)

@@ -174,7 +174,7 @@ class _Batch:
         accounting.require_new_inodes(last.volume, owners, 0)
         accounting.require_directories(places)
         if any(accounting.removals.limited_owners(one.created) for one in self._shapes.values() if _changes_owners(one)):
-            self._require_room_before_chown()
+            self._require_quota_before_chown()
         for final, cost in costs:
             accounting.charge(final, cost)
         accounting.add_to_directories(places)
@@ -188,7 +188,7 @@ class _Batch:
         files = tuple(self._files)
         return Result(0, "", last, parents[last.parent], count=len(files), files=files, parents=tuple(parents.values()))
 
-    def _require_room_before_chown(self) -> None:
+    def _require_quota_before_chown(self) -> None:
         """Until its chown, each file counts for its first owner and group."""
         for prefix, at in ((keys.USER, AT.uid), (keys.GROUP, AT.gid)):
             held: dict[int, Cost] = {}

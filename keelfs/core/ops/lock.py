@@ -30,7 +30,7 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     blockers = before.blockers(wanted)
     if not blockers:
         after = before.set(wanted)
-        _require_room(op.ino, before, after)
+        _require_capacity(op.ino, before, after)
         # A release, or a change to a shared lock, may let waiting requests in. `store` grants them in this same entry.
         granted = () if after == before else lock_table.store(txn, op.ino, op.kind, before, after)
         return Result(granted=granted) if op.type == F_UNLCK else Result(inode=inode, granted=granted)
@@ -40,12 +40,12 @@ def set_lock(txn: WriteTxn, ctx: Context, op: SetLock) -> Result:
     if op.kind == LOCK_RECORD and lock_table.deadlock(txn, op.kind, wanted, blockers):
         raise FsError(errno.EDEADLK, f"owner {op.owner} would wait for itself")
     after = before.queue(ctx.seq, wanted)
-    _require_room(op.ino, before, after)
+    _require_capacity(op.ino, before, after)
     lock_table.store(txn, op.ino, op.kind, before, after)
     return Result(count=1)
 
 
-def _require_room(ino: int, before: LockSet, after: LockSet) -> None:
+def _require_capacity(ino: int, before: LockSet, after: LockSet) -> None:
     if len(after.held) > max(locks.HELD_MAX, len(before.held)):
         raise FsError(errno.ENOLCK, f"{locks.HELD_MAX} locks are held on inode {ino}")
     if len(after.waiters) > locks.WAITERS_MAX:

@@ -131,7 +131,7 @@ def _require_fit(txn: ReadTxn, move: _Move, exchange: bool) -> None:
 
 
 def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> None:
-    """Check for room in every directory for the sum of what is added and removed."""
+    """Check the quota of every directory for the sum of what is added and removed."""
     source, target, _, inode, _, victim = move
     places = _carried(txn, ctx, inode, source, target)
     if victim is not None and exchange:

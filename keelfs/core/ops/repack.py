@@ -41,7 +41,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repack) -> Result:
     for inode, index, old in _chunks(txn, ctx, op):
         new = extents.encode([_moved(one, copies, op) if one.slice in copied else one for one in extents.decode(old)])
         if new != old:
-            extents.require_room(index, old, new)
+            extents.require_capacity(index, old, new)
             changes.append((inode, index, old, new))
     if not changes:
         raise FsError(errno.ENOENT, "none of the files uses the copied data any more")

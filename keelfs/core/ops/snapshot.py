@@ -38,7 +38,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond a limit of `_require_room`, or a quota."""
+    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond a limit of `_require_capacity`, or a quota."""
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
@@ -53,7 +53,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
         raise FsError(errno.ENOENT, f"directory {inode.ino} was removed")
     creator = _creator(txn, ctx, op, inode) if scope is Scope.USER else 0
     if scope is Scope.USER:
-        _require_room(txn, inode, creator)
+        _require_capacity(txn, inode, creator)
     if scope is Scope.USER and not namespace.is_live(numbers.counter(txn, keys.NEXT_INO)):
         raise FsError(errno.EOVERFLOW, "the inode numbers are too high for snapshots; load a dump into a new cluster")
     payers = _payers(txn, ctx, inode, root) if scope is Scope.USER else ()
@@ -158,7 +158,7 @@ def _creator(txn: ReadTxn, ctx: Context, op: CreateSnapshot, inode: Inode) -> in
     return _caller(txn, ctx) if value is None else schedule.creator(value)
 
 
-def _require_room(txn: ReadTxn, inode: Inode, creator: int) -> None:
+def _require_capacity(txn: ReadTxn, inode: Inode, creator: int) -> None:
     _require_no_entry(txn, inode.ino)
     for number, most, what in ((inode.ino, DIRECTORY_MAX, "directory"), (ANYWHERE, VOLUME_MAX, "volume")):
         if catalog.head(txn, inode.volume, number).shown >= most:

@@ -46,7 +46,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Sweep) -> Result:
         if work.left <= 0:
             break
         work.remove_tree(load_known(txn, ino), trail)
-    ctx.accounting.removals.reweigh_trees()  # later operations of this entry must not count the freed room twice
+    ctx.accounting.removals.reweigh_trees()  # later operations of this entry must not count the freed space twice
     return Result(first=work.slices, count=work.removed, survivors=tuple(work.survivors.values()))
 
 

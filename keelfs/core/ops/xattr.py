@@ -34,7 +34,7 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
     if not exists and op.flags & XATTR_REPLACE:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     changed = xattrs.changed(inode, op.name, before, op.value)
-    xattrs.require_room(txn, inode, changed)
+    xattrs.require_capacity(txn, inode, changed)
     changed = changed._replace(ctime_ns=ctx.ctime_ns(), version=ctx.version)
     ctx.accounting.require_change(inode, changed)
     ctx.accounting.change_inode(inode, changed)

@@ -78,7 +78,7 @@ class UsageAccounting:
         return self.accounts.volume(volume).settings
 
     def require_new_inode(self, inode: Inode, parent: int) -> None:
-        """Check for room for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in the
+        """Check the quotas for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in the
         directories."""
         cost = cost_of(inode)
         _, user, group = self.accounts.of(inode)
@@ -91,7 +91,7 @@ class UsageAccounting:
             self.require_directories(((parent, cost),))
 
     def require_new_inodes(self, volume: int, costs: Mapping[tuple[int, int], Cost], names: int) -> None:
-        """Check for room for several new inodes, with their cost by uid and gid: in the volume, and for these owners.
+        """Check the quotas for several new inodes, with their cost by uid and gid: in the volume, and for these owners.
         `names`: further names of files. `require_directories` checks the directories."""
         total = Cost()
         owners: dict[tuple[bytes, int], Cost] = {}
@@ -104,11 +104,11 @@ class UsageAccounting:
             self.require_owner(volume, prefix, number, cost)
 
     def require_owner(self, volume: int, prefix: bytes, number: int, more: Cost) -> None:
-        """Check for room in the account of a user or group."""
+        """Check the quota of a user or group."""
         self._require(self.accounts.owner(volume, prefix, number), more, prefix, number)
 
     def require_change(self, old: Inode, new: Inode) -> None:
-        """Check for room for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
+        """Check the quotas for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
         more = bytes_of(new) - bytes_of(old)
         cost = Cost(more, 0, 0)
         if more > 0:
@@ -129,7 +129,7 @@ class UsageAccounting:
                 self.require_directories(_missing(self._within_reach(old.ino, 0)[0], bytes_of(new)))
 
     def require_further_name(self, volume: int) -> None:
-        """Check for room in the volume for another name of a file."""
+        """Check the volume's capacity for another name of a file."""
         self._require_volume(volume, 0, 1)
 
     def require_release(self, inode: Inode) -> None:
@@ -147,7 +147,7 @@ class UsageAccounting:
                 self._require(self.accounts.owner(new.volume, prefix, after), more, prefix, after)
 
     def require_directories(self, places: Sequence[tuple[int, Cost]], *, orphans: bool = True) -> None:
-        """Check for room in these directories and all above them, for the sum of what is added and removed below each.
+        """Check the quotas of these directories and all above them, for the sum of what is added and removed below each.
         `orphans`: whether those that exceed a directory's budget count."""
         if len(places) == 1:  # nearly always
             place, cost = places[0]

@@ -39,7 +39,7 @@ class Gauge(NamedTuple):
 
 
 class Headroom(NamedTuple):
-    """The room left below limits; None = no limit."""
+    """What is left below limits; None = no limit."""
 
     bytes: int | None
     inodes: int | None
@@ -107,7 +107,7 @@ def limits_above(txn: ReadTxn, directories: Iterable[int]) -> list[tuple[int, Ke
     return found
 
 
-def room(account: KeptAccount, now_ns: int) -> Headroom:
+def headroom(account: KeptAccount, now_ns: int) -> Headroom:
     """The headroom of an account at this time."""
     limits = account.limits
     if limits is None:
@@ -146,7 +146,7 @@ def with_orphans(txn: ReadTxn, ino: int, account: KeptAccount) -> KeptAccount:
     return account._replace(bytes=account.bytes + size, files=account.files + inodes)
 
 
-def room_of_volume(txn: ReadTxn, volume: int) -> Headroom:
+def headroom_of_volume(txn: ReadTxn, volume: int) -> Headroom:
     (used, inodes), settings = in_use(txn, volume)
     return Headroom(
         max(settings.capacity_bytes - used, 0) if settings.capacity_bytes else None,
@@ -186,15 +186,15 @@ class ByteLimit(NamedTuple):
 def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimit]:
     """The accounts that currently limit the bytes of a file, by key. A directory is charged once for each directory at or
     below it that has a name of the file."""
-    found: dict[bytes, int | None] = {keys.ledger(inode.volume): room_of_volume(txn, inode.volume).bytes}
+    found: dict[bytes, int | None] = {keys.ledger(inode.volume): headroom_of_volume(txn, inode.volume).bytes}
     for kind, number in () if inode.flags & UNOWNED else ((keys.USER, inode.uid), (keys.GROUP, inode.gid)):
-        found[keys.owner(inode.volume, kind, number)] = room(of_owner(txn, inode.volume, kind, number), now_ns).bytes
+        found[keys.owner(inode.volume, kind, number)] = headroom(of_owner(txn, inode.volume, kind, number), now_ns).bytes
     limits = {key: ByteLimit(left, 1) for key, left in found.items() if left is not None}
     account_of = functools.cache(functools.partial(of_directory, txn))
     places = dict.fromkeys(parents_of(txn, inode), 1)
     for number, times in ancestors.sums(places, operator.add, lambda number: account_of(number).parent).items():
         account = account_of(number)
-        if account.limits is not None and (left := room(with_orphans(txn, number, account), now_ns).bytes) is not None:
+        if account.limits is not None and (left := headroom(with_orphans(txn, number, account), now_ns).bytes) is not None:
             limits[keys.tree(number)] = ByteLimit(left, times)
     return limits
 

@@ -44,11 +44,11 @@ def admit(txn: ReadTxn, volume: int, op: Clone, now_ns: int) -> Admitted:
     clone_walk.require_readable(txn, top, op.cred)  # before the leader creates a snapshot for it
     cost = cost_of_copy(txn, top)
     for number, account in above:
-        if not _fits(quotas.room(account, now_ns), cost):
+        if not _fits(quotas.headroom(account, now_ns), cost):
             raise FsError(
                 errno.EDQUOT, f"directory {number} has no quota for {cost.bytes} bytes, {cost.files + cost.dirs} inodes more"
             )
-    return Admitted(top, not _fits(quotas.room_of_volume(txn, volume), cost))
+    return Admitted(top, not _fits(quotas.headroom_of_volume(txn, volume), cost))
 
 
 def cost_of_copy(txn: ReadTxn, top: Inode) -> Cost:
@@ -80,9 +80,11 @@ def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
 
 def require_volume(txn: ReadTxn, volume: int, cost: Cost) -> None:
     """ENOSPC if the volume has no room for `cost`."""
-    if not _fits(quotas.room_of_volume(txn, volume), cost):
+    if not _fits(quotas.headroom_of_volume(txn, volume), cost):
         raise FsError(errno.ENOSPC, f"the volume has no space for {cost.bytes} bytes and {cost.files + cost.dirs} inodes more")
 
 
-def _fits(room: Headroom, cost: Cost) -> bool:
-    return (room.bytes is None or cost.bytes <= room.bytes) and (room.inodes is None or cost.files + cost.dirs <= room.inodes)
+def _fits(headroom: Headroom, cost: Cost) -> bool:
+    return (headroom.bytes is None or cost.bytes <= headroom.bytes) and (
+        headroom.inodes is None or cost.files + cost.dirs <= headroom.inodes
+    )

@@ -185,7 +185,7 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
         await tree.set_owner(ino, given.uid, given.gid, int(given.mode, 8))
     else:
         ino = staged.ino if staged else await _copy(tree, wanted.source, entry, wanted.capacity)
-        _require_room((await tree.account(ino)).bytes_used, wanted.capacity)  # the source may have grown meanwhile
+        _require_capacity((await tree.account(ino)).bytes_used, wanted.capacity)  # the source may have grown meanwhile
     await tree.set_xattr(ino, MARK, entry.handle.name.encode())
     await tree.set_xattr(ino, CLAIM_NAME, wanted.claim.encode())  # even if empty: a clone has that of its source
     await tree.limit(ino, wanted.capacity.quota, given.inodes or implied_inodes(wanted.capacity.quota))
@@ -194,14 +194,14 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
 
 async def _copy(tree: Tree, source: Handle, entry: CatalogEntry, capacity: Capacity) -> int:
     found, original = await catalog.existing(tree, source)
-    _require_room(await catalog.size_of(tree, found, original), capacity)
+    _require_capacity(await catalog.size_of(tree, found, original), capacity)
     await tree.clone(original, entry.ino, DATA)
     if (made := await tree.child(entry.ino, DATA)) is None:
         raise catalog.not_found(str(source), source.kind)
     return made.ino
 
 
-def _require_room(used: int, capacity: Capacity) -> None:
+def _require_capacity(used: int, capacity: Capacity) -> None:
     if capacity.quota and used > capacity.quota:
         raise CsiError(StatusCode.OUT_OF_RANGE, f"the source holds {used} bytes; request at least that much")
 

@@ -260,8 +260,8 @@ class Mount:
         """Unmount while a pod serves, and wait until it has stored everything. Returns whether all is done."""
         has_holder, state = self._state.has_holder(), self._state.status().state
         # The token is not renewed any more. Once it has expired, no pod can store anything.
-        awaits_room = self._pods.suffers(Cause.NO_ROOM) and time.monotonic() < self._used_s + self._host.times.token_s
-        if (has_holder and state is State.SERVING) or awaits_room:
+        awaits_capacity = self._pods.suffers(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
+        if (has_holder and state is State.SERVING) or awaits_capacity:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
         may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue

@@ -39,7 +39,7 @@ _OWN_NAME: Final = {"name": NAME_VARIABLE, "valueFrom": {"fieldRef": {"fieldPath
 
 
 class Cause(enum.Enum):
-    NO_ROOM = enum.auto()  # the scheduler or the kubelet has refused the pod for lack of resources. That may pass
+    NO_CAPACITY = enum.auto()  # the scheduler or the kubelet has refused the pod for lack of resources. That may pass
     OUT_OF_MEMORY = enum.auto()
     OTHER = enum.auto()
 
@@ -211,7 +211,7 @@ def unschedulable(pod: Json) -> str:
 def trouble(pod: Json) -> Trouble | None:
     """None if the pod's status shows no failure."""
     if why := unschedulable(pod):
-        return Trouble(Cause.NO_ROOM, f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}")
+        return Trouble(Cause.NO_CAPACITY, f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}")
     container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
     state = container.get("state", {})
     if "running" in state or state.get("waiting", {}).get("reason") == "CrashLoopBackOff":
@@ -225,7 +225,7 @@ def trouble(pod: Json) -> Trouble | None:
         return OUT_OF_MEMORY
     last_line = found.get("message", "").strip().rpartition("\n")[2][:300]
     remedy = _REMEDIES.get(reason, f"see kubectl describe pod {where}")
-    cause = Cause.NO_ROOM if reason.startswith(("Evicted", "OutOf")) else Cause.OTHER
+    cause = Cause.NO_CAPACITY if reason.startswith(("Evicted", "OutOf")) else Cause.OTHER
     return Trouble(cause, f"the mount pod fails with {reason}{f' ({last_line})' if last_line else ''}; {remedy}")
 
 

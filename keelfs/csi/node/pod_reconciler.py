@@ -131,7 +131,7 @@ class PodReconciler:
         if pod is None:
             return True
         if not (mount_pod.unschedulable(pod) and await self._free_a_slot()):
-            self.trouble = mount_pod.trouble(pod) or (None if self.suffers(Cause.NO_ROOM) else self.trouble)
+            self.trouble = mount_pod.trouble(pod) or (None if self.suffers(Cause.NO_CAPACITY) else self.trouble)
         return is_stuck or mount_pod.needs_replacement(pod)
 
     async def _free_a_slot(self) -> bool:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 PATIENCE_S: Final = 60.0  # before a wait without any message counts as a problem
 RECENT_S: Final = 15 * 60.0  # for how long a past failure is shown
 _NOT_PULLED: Final = ("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName")
-_SCHEDULING_S: Final = 20.0  # the driver frees room for a new mount pod within this time
+_SCHEDULING_S: Final = 20.0  # the driver makes room for a new mount pod within this time
 _ERRORS: Final = ("FailedMount", "TokenFailed", "ProvisioningFailed", "VolumeMismatch")  # reasons of events that explain a wait
 #: These say only that something takes long.
 _VAGUE: Final = re.compile(r'DeadlineExceeded|code = Aborted|the mount pod is starting|secret "keelfs-token-\S+ not found')
@@ -137,7 +137,7 @@ def _lacks_memory(case: Case, pod: Pod) -> object:
     return (is_looping or is_blocked) and _out_of_memory(case, pod)
 
 
-def _lacks_room(case: Case, pod: Pod) -> object:
+def _lacks_capacity(case: Case, pod: Pod) -> object:
     is_refused = pod.reason == "Unschedulable" and _is_overdue(case, pod.created_s, _SCHEDULING_S)
     if pod.mounted and (is_refused or pod.reason.startswith("OutOf")):
         return pod.said or True
@@ -260,11 +260,11 @@ RULES: Final = (
         _of_pod(_lacks_memory),
     ),
     Rule(
-        "no-room",
+        "no-capacity",
         "down",
         "The node has no room for the mount pod",
         "Delete a pod on {node}, lower `mountCpuRequest` and `mountMemoryRequest`, or share mounts with `mountSharing`.",
-        _of_pod(_lacks_room),
+        _of_pod(_lacks_capacity),
     ),
     Rule(
         "crash",
@@ -410,7 +410,7 @@ RULES: Final = (
         "full",
         "down",
         "The claim is full",
-        f"Writes that need more room fail. {_GROW}",
+        f"Writes that need more space fail. {_GROW}",
         lambda case: case.own_limit and case.own_limit.is_reached and _used(case.own_limit),
     ),
     Rule(

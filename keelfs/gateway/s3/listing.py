@@ -62,7 +62,7 @@ class Page:
         at = key.find(self.delimiter, len(self.prefix)) if self.delimiter and key.startswith(self.prefix) else -1
         return None if at < 0 else key[: at + len(self.delimiter)]
 
-    def _has_room(self, key: bytes) -> bool:
+    def _has_capacity(self, key: bytes) -> bool:
         self.is_truncated = len(self.objects) + len(self.prefixes) + len(self._files) == self.most
         if not self.is_truncated:
             self.last = self._after = key
@@ -88,7 +88,7 @@ class Page:
             if base > self._after and base >= self.prefix:
                 is_empty = await self.bucket.tree.first(directory, names, b"") is None
                 own = await self.bucket.directory_record(directory, is_empty=is_empty)
-                if own is not None and self._has_room(base):
+                if own is not None and self._has_capacity(base):
                     self.objects.append(Listed(base, 0, directory.fields.mtime_s, own.etag))
             return [_Level(directory, base, names, b"")]
         return []
@@ -105,14 +105,14 @@ class Page:
         """Returns the directory to enter, if any."""
         common = self._common(key)
         if common is not None:
-            if common > self._after and self._has_room(common):
+            if common > self._after and self._has_capacity(common):
                 self.prefixes.append(common)
                 self._after = common + _END
         elif key.endswith(b"/"):
             below = await self.bucket.tree.listed(directory, item)
             if below is not None and is_directory(below):
                 return below
-        elif key > self._after and self._has_room(key):
+        elif key > self._after and self._has_capacity(key):
             self._files.append((directory, item, key))
         return None
 

@@ -32,7 +32,7 @@ _log = get_logger(__name__)
 
 
 class Shortage(NamedTuple):
-    """How much a disk lacks of its free share. Negative numbers are room."""
+    """How much a disk lacks of its free share. A negative number is a surplus."""
 
     size: int
     inodes: int
