@@ -653,10 +653,10 @@ class AdminClient:
             failure = self._failure(node, error, reads=reads)
             if isinstance(failure.error, _Referred):
                 raise failure.error from None
-            unheard = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
+            may_resend = error.code() is grpc.StatusCode.UNAVAILABLE and (reads or _NOT_SENT in (error.details() or ""))
             if self._hurried and reads and error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                unheard, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
-            if failure.leader is not None or unheard:
+                may_resend, self.addresses = True, tuple(sorted(self.addresses, key=lambda one: one == node))
+            if failure.leader is not None or may_resend:
                 raise failure from error
             raise failure.error from error
         self._served.add(node)

@@ -156,17 +156,17 @@ class Changes:
         self._client.close()
 
     def _all(self) -> Generator[Change, None, None]:
-        heard_s, heard = time.monotonic(), False
+        last_contact_s, had_contact = time.monotonic(), False
         while True:
             try:
                 for told in self._client.watch(self._request()):
-                    heard_s, heard = time.monotonic(), True
+                    last_contact_s, had_contact = time.monotonic(), True
                     yield from self._take(told)
             except ClientError as error:
                 # After a first success, a refused connection means that the node is stopping or starting.
                 unconnected = error.exit_code == ExitCode.DENIED and not error.errno
-                passes = error.exit_code == ExitCode.UNAVAILABLE or (heard and unconnected)
-                if not passes or time.monotonic() > heard_s + self._patience_s:
+                passes = error.exit_code == ExitCode.UNAVAILABLE or (had_contact and unconnected)
+                if not passes or time.monotonic() > last_contact_s + self._patience_s:
                     raise
                 time.sleep(_AGAIN_S)
             else:

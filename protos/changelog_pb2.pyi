@@ -677,11 +677,11 @@ class MirrorStatusReply(_message.Message):
     index: _builtins.int
     """of the source: the last record that was applied here"""
     source_index: _builtins.int
-    """the newest that the source was heard to have applied; 0 = not heard yet"""
+    """the newest that the source has reported as applied; 0 = no contact yet"""
     lag_ms: _builtins.int
-    """how much older the state is here than it was at the source when that was last heard"""
+    """how much older the state is here than it was at the source at the last contact"""
     silent_ms: _builtins.int
-    """since the source was last heard"""
+    """since the last contact with the source"""
     trouble: _builtins.str
     """why it does not follow; empty = it does"""
     halted: _builtins.bool
@@ -923,7 +923,7 @@ class KnownMirror(_message.Message):
     BEHIND_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
     SILENT_MS_FIELD_NUMBER: _builtins.int
-    HEARD_FIELD_NUMBER: _builtins.int
+    HAS_REPORTED_FIELD_NUMBER: _builtins.int
     LAPSED_FIELD_NUMBER: _builtins.int
     THROUGH_FIELD_NUMBER: _builtins.int
     SITE_FIELD_NUMBER: _builtins.int
@@ -940,11 +940,11 @@ class KnownMirror(_message.Message):
     behind: _builtins.int
     """log entries"""
     lag_ms: _builtins.int
-    """the changes that it lacks were made within so long a time; unless `heard`, that it may lack"""
+    """the changes that it lacks were made within so long a time; unless `has_reported`, that it may lack"""
     silent_ms: _builtins.int
-    """since it was last heard by this leader, or else since that one leads"""
-    heard: _builtins.bool
-    """by this leader at all"""
+    """since its last report to this leader, or else since that one leads"""
+    has_reported: _builtins.bool
+    """to this leader at all"""
     lapsed: _builtins.bool
     """it has been away or behind for too long: deleted data is no longer kept for it"""
     through: _builtins.str
@@ -973,7 +973,7 @@ class KnownMirror(_message.Message):
         behind: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
         silent_ms: _builtins.int = ...,
-        heard: _builtins.bool = ...,
+        has_reported: _builtins.bool = ...,
         lapsed: _builtins.bool = ...,
         through: _builtins.str = ...,
         site: _builtins.str = ...,
@@ -985,7 +985,7 @@ class KnownMirror(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "heard", b"heard", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["announced", b"announced", "behind", b"behind", "cluster", b"cluster", "covers", b"covers", "has_reported", b"has_reported", "in_part", b"in_part", "index", b"index", "lacks", b"lacks", "lag_ms", b"lag_ms", "lapsed", b"lapsed", "own_store", b"own_store", "silent_ms", b"silent_ms", "site", b"site", "source", b"source", "through", b"through"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

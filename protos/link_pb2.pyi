@@ -56,7 +56,7 @@ class LinkItem(_message.Message):
     CLOSE_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
-    HEARD_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     PRESUME_FIELD_NUMBER: _builtins.int
     WATCH_VOLUMES_FIELD_NUMBER: _builtins.int
     VOUCH_FIELD_NUMBER: _builtins.int
@@ -89,7 +89,7 @@ class LinkItem(_message.Message):
     @_builtins.property
     def share(self) -> Global___Share: ...
     @_builtins.property
-    def heard(self) -> Global___Change:
+    def acknowledged(self) -> Global___Change:
         """no mount of the proxy shows the state before this change"""
 
     @_builtins.property
@@ -110,7 +110,7 @@ class LinkItem(_message.Message):
     def shared(self) -> Global___Shared: ...
     @_builtins.property
     def awaited(self) -> Global___Change:
-        """this change waits for `heard`"""
+        """this change waits for `acknowledged`"""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class LinkItem(_message.Message):
         close: Global___Empty | None = ...,
         confirm: Global___Empty | None = ...,
         share: Global___Share | None = ...,
-        heard: Global___Change | None = ...,
+        acknowledged: Global___Change | None = ...,
         presume: Global___Presume | None = ...,
         watch_volumes: Global___Numbers | None = ...,
         vouch: Global___Numbers | None = ...,
@@ -130,11 +130,11 @@ class LinkItem(_message.Message):
         shared: Global___Shared | None = ...,
         awaited: Global___Change | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "heard", b"heard", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "alive", b"alive", "awaited", b"awaited", "close", b"close", "confirm", b"confirm", "confirmed", b"confirmed", "frame", b"frame", "id", b"id", "open", b"open", "presume", b"presume", "share", b"share", "shared", b"shared", "vouch", b"vouch", "watch_volumes", b"watch_volumes", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["frame", "open", "close", "confirm", "share", "heard", "presume", "watch_volumes", "vouch", "alive", "confirmed", "shared", "awaited"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["frame", "open", "close", "confirm", "share", "acknowledged", "presume", "watch_volumes", "vouch", "alive", "confirmed", "shared", "awaited"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -303,7 +303,7 @@ class Change(_message.Message):
     session: _builtins.int
     seq: _builtins.int
     holds_follow: _builtins.bool
-    """with `heard`: as in ClientFrame"""
+    """with `acknowledged`: as in ClientFrame"""
     @_builtins.property
     def evicted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """instead of a change: the session is to get this directory, and these files, exclusively"""

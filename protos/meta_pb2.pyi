@@ -69,7 +69,7 @@ class ClientFrame(_message.Message):
     DETACH_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     RESTS_FIELD_NUMBER: _builtins.int
-    HEARD_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
@@ -84,10 +84,10 @@ class ClientFrame(_message.Message):
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     rests: _builtins.bool
     """with `renew`: the client lets this lease lapse, and goes on acknowledging"""
-    heard: _builtins.int
+    acknowledged: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     holds_follow: _builtins.bool
-    """with `heard`: an invalidated file is open here from a cached open, and its Open follows"""
+    """with `acknowledged`: an invalidated file is open here from a cached open, and its Open follows"""
     report: _builtins.bytes
     """a keelfs.report.v1.MountReport, every few seconds"""
     leaves: _builtins.bool
@@ -128,7 +128,7 @@ class ClientFrame(_message.Message):
         detach: _builtins.bool = ...,
         renew: _builtins.bool = ...,
         rests: _builtins.bool = ...,
-        heard: _builtins.int = ...,
+        acknowledged: _builtins.int = ...,
         holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
@@ -139,7 +139,7 @@ class ClientFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -210,7 +210,7 @@ class Attach(_message.Message):
     relayed: _builtins.bool
     """by a mirror, for a mount there: frames are to say their index"""
     acknowledges: _builtins.bool
-    """this client sends `heard`: the answers to others' changes wait for it"""
+    """this client sends `acknowledged`: the answers to others' changes wait for it"""
     leases: _builtins.bool
     """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
     new_secret: _builtins.bytes
@@ -639,7 +639,7 @@ class Request(_message.Message):
     RETURN_QUOTA_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
-    AWAIT_HEARD_FIELD_NUMBER: _builtins.int
+    AWAIT_ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     CLONE_PROGRESS_FIELD_NUMBER: _builtins.int
     PROBE_STORE_FIELD_NUMBER: _builtins.int
     SLICE_URLS_FIELD_NUMBER: _builtins.int
@@ -738,7 +738,7 @@ class Request(_message.Message):
     @_builtins.property
     def acquire_lease(self) -> Global___AcquireLease: ...
     @_builtins.property
-    def await_heard(self) -> Global___AwaitHeard: ...
+    def await_acknowledged(self) -> Global___AwaitAcknowledged: ...
     @_builtins.property
     def clone_progress(self) -> Global___CloneProgress: ...
     @_builtins.property
@@ -852,7 +852,7 @@ class Request(_message.Message):
         return_quota: Global___ReturnQuota | None = ...,
         confirm: Global___Confirm | None = ...,
         acquire_lease: Global___AcquireLease | None = ...,
-        await_heard: Global___AwaitHeard | None = ...,
+        await_acknowledged: Global___AwaitAcknowledged | None = ...,
         clone_progress: Global___CloneProgress | None = ...,
         probe_store: Global___ProbeStore | None = ...,
         slice_urls: Global___SliceUrls | None = ...,
@@ -895,11 +895,11 @@ class Request(_message.Message):
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
         create_files: Global___CreateFiles | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1327,7 +1327,7 @@ class AcquireLease(_message.Message):
 Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
 
 @_typing.final
-class AwaitHeard(_message.Message):
+class AwaitAcknowledged(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQ_FIELD_NUMBER: _builtins.int
@@ -1343,7 +1343,7 @@ class AwaitHeard(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AwaitHeard: _TypeAlias = AwaitHeard  # noqa: Y015
+Global___AwaitAcknowledged: _TypeAlias = AwaitAcknowledged  # noqa: Y015
 
 @_typing.final
 class ResolvePath(_message.Message):
@@ -3281,7 +3281,7 @@ class Response(_message.Message):
     URLS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
-    UNHEARD_FIELD_NUMBER: _builtins.int
+    UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     REMOVED_ENTRIES_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
@@ -3301,8 +3301,8 @@ class Response(_message.Message):
     eof: _builtins.bool
     first: _builtins.int
     count: _builtins.int
-    unheard: _builtins.bool
-    """of a change of contents or size: other mounts may still show the old ones; see AwaitHeard"""
+    unacknowledged: _builtins.bool
+    """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
@@ -3373,7 +3373,7 @@ class Response(_message.Message):
         urls: _abc.Iterable[Global___BlockUrls] | None = ...,
         digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         lease: Global___Lease | None = ...,
-        unheard: _builtins.bool = ...,
+        unacknowledged: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         removed_entries: _abc.Iterable[Global___RemovedEntry] | None = ...,
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
@@ -3383,7 +3383,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

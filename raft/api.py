@@ -151,7 +151,7 @@ class ClusterControl(Protocol):
         """The leader, as far as this node knows."""
 
     def alone_s(self) -> float:
-        """The time since this node last heard a leader. Infinite if it has not since its start, or if it was removed."""
+        """The time since this node last heard from a leader. Infinite if it has not since its start, or if it was removed."""
 
     async def change(self, change: Callable[[Membership], Membership], *, force: bool = False) -> Membership:
         """Make one of membership.py's changes; returns when it is committed. Refused while another change is in progress, when

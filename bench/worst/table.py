@@ -516,7 +516,15 @@ WORST: Final[dict[str, Row]] = {
 
 WITHOUT_ROW: Final = {
     "no client can make their input large": (
-        *("confirm", "await_heard", "return_quota", "join_group", "Admin.CreateVolume", "CreateVolume", "Admin.Finalize"),
+        *(
+            "confirm",
+            "await_acknowledged",
+            "return_quota",
+            "join_group",
+            "Admin.CreateVolume",
+            "CreateVolume",
+            "Admin.Finalize",
+        ),
         *("RaiseFormat", "Admin.AddMember", "Admin.PromoteMember", "Admin.RemoveMember", "Admin.TransferLeadership"),
         *("EndMirror", "TurnMirror", "NoteMirror", "ForgetMirror", "Fence", "MirrorStore", "MirrorSource", "Admin.Introduce"),
         *("Admin.NoteStall", "report_owner", "SkipNumbers", "Admin.GetBackups", "Admin.NoteRehearsal", "NoteRehearsal"),

@@ -135,7 +135,7 @@ TABLE: Final = (
         MIRRORED_BY,
         "claim of a mirror",
         "its cluster's id",
-        "index and time up to which it has everything, when heard, where, what it holds",
+        "index and time up to which it has everything, when reported, where, what it holds",
     ),
     Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),

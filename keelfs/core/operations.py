@@ -48,7 +48,7 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "lock_wait": ReadFacts(Does.LOCK, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=False),
     "return_quota": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
     "confirm": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
-    "await_heard": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=True),
+    "await_acknowledged": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.NEVER, Depends.LEADER, timed=True),
     "clone_progress": ReadFacts(Does.NOTHING, Mode.READ_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
     "acquire_lease": ReadFacts(Does.NOTHING, Mode.READ_ONLY, _ino(May.SEE), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER,
         timed=True),

@@ -352,7 +352,7 @@ def _mirror(server: Server) -> _Mirror | None:
     follower = state.mirroring.follower
     lag_s = follower.behind_ns(at) / 1e9 + follower.silent_s
     is_whole = at.store is not None and at.store.whole
-    return _Mirror(lag_s, bool(at.halted) or follower.heard.needs_copy, state.mirroring.copying.status(at), is_whole)
+    return _Mirror(lag_s, bool(at.halted) or follower.source_report.needs_copy, state.mirroring.copying.status(at), is_whole)
 
 
 MIRROR: Final[Group[Server, _Mirror]] = Group(

@@ -94,14 +94,14 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             raise AdminError(errno.EAGAIN, "nothing-more", "this mirror has only some of its source's volumes")
         found = ChainedFeed(request.of, request.after, request.digest)
         async for piece in self._pieces(self._log().before(request.after_ns), b""):
-            heard, batch = self._leadership.heard(), changelog_pb2.Batch()
-            if heard is None:
+            reported, batch = self._leadership.source_report(), changelog_pb2.Batch()
+            if reported is None:
                 raise AdminError(errno.EAGAIN, "not-leader", "this node does not lead a mirror")
             if piece is None:
-                found.require_more(mirror.find(self._txn), heard.trouble)
+                found.require_more(mirror.find(self._txn), reported.trouble)
             else:
                 batch = await asyncio.to_thread(found.batch, piece)
-            batch.index_applied, batch.now_ns, batch.trouble = heard.index, heard.now_ns, heard.trouble
+            batch.index_applied, batch.now_ns, batch.trouble = reported.index, reported.now_ns, reported.trouble
             yield batch
 
     @streaming

@@ -41,7 +41,7 @@ class Seen(NamedTuple):
 
     @property
     def silent_s(self) -> float:
-        return max(self.now_s - self.session.heard_s, 0.0)
+        return max(self.now_s - self.session.last_contact_s, 0.0)
 
     @property
     def name(self) -> str:

@@ -52,18 +52,18 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         follower, at = leader_state.mirroring.follower, mirror.find(self._txn)
         if follower is None or at is None:
             return self._status_of_owner(leader_state)
-        heard = follower.heard
+        reported = follower.source_report
         return changelog_pb2.MirrorStatusReply(
             mirrors=True,
             source=at.source,
             source_cluster=at.cluster,
             index=at.index,
-            source_index=heard.index,
+            source_index=reported.index,
             lag_ms=follower.behind_ns(at) // 1_000_000,
-            silent_ms=int((self._resources.clock() - heard.at_s) * 1000) if heard.at_s else 0,
-            trouble=at.halted or heard.trouble,
+            silent_ms=int((self._resources.clock() - reported.at_s) * 1000) if reported.at_s else 0,
+            trouble=at.halted or reported.trouble,
             halted=bool(at.halted),
-            needs_copy=bool(at.halted) or heard.needs_copy,
+            needs_copy=bool(at.halted) or reported.needs_copy,
             lapsed=leader_state.mirroring.reports is not None and leader_state.mirroring.reports.lapsed,
             epoch=succession.epoch(self._txn),
             through=at.through,
@@ -181,8 +181,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     def _late_s(self, follower: Follower) -> int:
         """How many seconds this mirror is behind its source; 0 when the source cannot be reached."""
-        (index, now_ns), heard = mirror.needs(self._txn), follower.heard
-        return 0 if heard.trouble or heard.index <= index else (heard.now_ns - now_ns) // 10**9
+        (index, now_ns), reported = mirror.needs(self._txn), follower.source_report
+        return 0 if reported.trouble or reported.index <= index else (reported.now_ns - now_ns) // 10**9
 
     def _is_last_word(self, follower: Follower) -> bool:
         """Whether the source is fenced for this cluster and every earlier record is here. Raises AdminError if it is fenced for
@@ -206,7 +206,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 await source.call("Replace", changelog_pb2.ReplaceRequest(cluster=at.cluster, owner=owner), LEASE_S + _FENCE_S)
                 follower.prefer(source.leader)  # the fence record does not come through another mirror
         except CallFailed as error:
-            if follower.heard.trouble and error.reason in ("", "not-leader"):
+            if follower.source_report.trouble and error.reason in ("", "not-leader"):
                 return False
             raise AdminError(
                 errno.EBUSY,
@@ -227,7 +227,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
                 errno.EAGAIN,
                 "behind",
                 f"the source accepts no writes, but this mirror still lacks changes (index {at.index if at else 0} of "
-                f"{follower.heard.index}): promote it again; with --force, the missing changes are lost",
+                f"{follower.source_report.index}): promote it again; with --force, the missing changes are lost",
             ) from error
 
     def _has_all(self) -> bool:

@@ -26,7 +26,7 @@ from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.proxy_state import ProxyState
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.mirror import promotion
-from keelfs.metaserver.mirror.follower import Heard
+from keelfs.metaserver.mirror.follower import SourceReport
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Handlers, Observers
@@ -78,10 +78,10 @@ class Leadership:
         """The current leader, as far as this node knows."""
         return self.cluster.leader() if self.cluster is not None else None
 
-    def heard(self) -> Heard | None:
+    def source_report(self) -> SourceReport | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
         follower = self.leader_state.mirroring.follower if self.leader_state is not None else None
-        return follower.heard if follower is not None else None
+        return follower.source_report if follower is not None else None
 
     def current(self) -> SessionStreams | Ending:
         """The handler for client streams, or the reason why this node does not serve."""

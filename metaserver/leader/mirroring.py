@@ -71,11 +71,11 @@ class Mirroring:
         nothing about the source, and the follower must not switch to the source's leader."""
         resources = self._resources
         if source.through:
-            is_heard, found = (lambda: not reports.trouble), (lambda _: None)
+            is_reachable, found = (lambda: not reports.trouble), (lambda _: None)
         else:
-            is_heard, found = (lambda: not follower.heard.trouble), follower.prefer
+            is_reachable, found = (lambda: not follower.source_report.trouble), follower.prefer
         cluster = OtherCluster(source.source, resources.config.tls)
-        return ForwardedSessions(resources.store, sessions, cluster, is_heard, found, resources.clock)
+        return ForwardedSessions(resources.store, sessions, cluster, is_reachable, found, resources.clock)
 
     async def _follow_successor(self, proposing: asyncio.Lock, fence: Fence) -> bool:
         """Follow the source's successor. If the successor is this cluster, a promotion is in progress: do nothing."""

@@ -20,7 +20,7 @@ _READ_ONLY: Final = "this mount was started while the cluster had no leader, and
 
 
 class ProxyState(ServingState):
-    """`cluster` tells which node leads, and when it was last heard."""
+    """`cluster` tells which node leads, and the time of the last contact with it."""
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))

@@ -112,7 +112,7 @@ class Admission:
         has waited for reports already."""
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message)
-        if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
+        if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
             return False
         # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
         grace = [] if kind == "reserve_quota" and message.renews else table.grace(stream.volume, stream.session)

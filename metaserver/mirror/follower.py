@@ -65,7 +65,7 @@ class _Replaced(Exception):
         self.fence = fence
 
 
-class Heard(NamedTuple):
+class SourceReport(NamedTuple):
     """The source's latest status. `at_s` is monotonic. `trouble`: why no records arrive, empty if they do. `needs_copy`: the
     source no longer has the next records, so this mirror needs a new copy of its state."""
 
@@ -89,7 +89,7 @@ class Follower:
         self._clock = resources.clock
         self._turn = turn
         self._leader = ""
-        self.heard = Heard()
+        self.source_report = SourceReport()
         self.has_other_history = False  # than the cluster at the source's addresses, until that sends records again
         self._followed_s = self._clock()  # when the source was last known to be reached, perhaps through another mirror
         self.replaced: Fence | None = None  # the record that fences the source: every earlier one is here
@@ -101,7 +101,7 @@ class Follower:
 
     def behind_ns(self, at: mirror.Mirror) -> int:
         """How much older the state here is than the source's latest status."""
-        return max(self.heard.now_ns - at.now_ns, 0) if self.heard.index > at.index else 0
+        return max(self.source_report.now_ns - at.now_ns, 0) if self.source_report.index > at.index else 0
 
     @property
     def silent_s(self) -> float:
@@ -155,9 +155,9 @@ class Follower:
         return _AGAIN_S
 
     def _trouble(self, reason: str, *, needs_copy: bool = False) -> None:
-        if reason != self.heard.trouble:
+        if reason != self.source_report.trouble:
             _log.warning("the mirror does not follow its source", reason=reason)
-        self.heard = self.heard._replace(trouble=reason, needs_copy=needs_copy)
+        self.source_report = self.source_report._replace(trouble=reason, needs_copy=needs_copy)
 
     async def _follow(self, address: str, at: mirror.Mirror) -> None:
         """Follow one node until another is preferred or the certificates change. Raises the exceptions that `run` handles."""
@@ -173,10 +173,10 @@ class Follower:
                     batch = await stream.read()
                 if not isinstance(batch, changelog_pb2.Batch):
                     raise ConnectionError("it has ended the stream")
-                self.heard = Heard(batch.index_applied, batch.now_ns, self._clock(), batch.trouble)
+                self.source_report = SourceReport(batch.index_applied, batch.now_ns, self._clock(), batch.trouble)
                 self.has_other_history = False
                 if not batch.trouble:
-                    self._followed_s = self.heard.at_s
+                    self._followed_s = self.source_report.at_s
                 if batch.last:
                     await self._take(batch, at)
 

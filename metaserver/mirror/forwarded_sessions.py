@@ -40,7 +40,7 @@ _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to 
 
 
 class ForwardedSessions:
-    """Implements Forwarding for one leadership at a mirror. `is_heard` returns whether the source can be reached. `found` gets
+    """Implements Forwarding for one leadership at a mirror. `is_reachable` returns whether the source can be reached. `found` gets
     the admin address of its leader. `run` lasts until cancelled; then call `close`."""
 
     def __init__(
@@ -48,14 +48,14 @@ class ForwardedSessions:
         txn: ReadTxn,
         sessions: Sessions,
         source: OtherCluster,
-        is_heard: Callable[[], bool],
+        is_reachable: Callable[[], bool],
         found: Callable[[str], None],
         clock: Callable[[], float],
     ) -> None:
         self._txn = txn
         self._sessions = sessions
         self._source = source
-        self._is_heard = is_heard
+        self._is_reachable = is_reachable
         self._found = found
         self._clock = clock
         self._forwarded_sessions: set[ForwardedSession] = set()
@@ -121,7 +121,7 @@ class ForwardedSessions:
             self._follow_renewal()
             for forwarded in tuple(self._forwarded_sessions):
                 forwarded.look()
-            if not self._is_heard():
+            if not self._is_reachable():
                 continue
             for forwarded in tuple(self._forwarded_sessions):
                 if forwarded.is_cut_off and forwarded.session.stream is not None:
@@ -168,7 +168,7 @@ class ForwardedSessions:
         client.grant_json, client.issuer = grants.encode(permit.grant), permit.caller.issuer
         why = "it does not answer in time"
         try:
-            async with asyncio.timeout(_ATTACH_S if self._is_heard() else _ATTACH_S / 3):
+            async with asyncio.timeout(_ATTACH_S if self._is_reachable() else _ATTACH_S / 3):
                 while True:
                     for node in self._source.source.split(","):
                         try:

@@ -34,7 +34,7 @@ NOTE_S: Final = 10.0
 GRACE_S: Final = 60.0
 
 
-class _Heard(NamedTuple):
+class _LastReport(NamedTuple):
     """The last report of a mirror. `has_ns`: it no longer needs objects queued for deletion up to then."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -76,7 +76,7 @@ class Mirrors:
         self._last_record = last_record
         self._retention_ns = int(retention_s * 1e9)
         self._grace_s = min(GRACE_S, retention_s)
-        self._heard: dict[str, _Heard] = {}
+        self._last_reports: dict[str, _LastReport] = {}
         self._began_s = clock()
         self._complete_s: dict[str, float] = {}  # when a mirror last reported that it has everything
         self._changes = 0  # entries of this leadership other than notes
@@ -98,9 +98,11 @@ class Mirrors:
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
-        if cluster in self._heard and index < self._heard[cluster].index:  # during its first copy, it reported metadata only
+        if (
+            cluster in self._last_reports and index < self._last_reports[cluster].index
+        ):  # during its first copy, it reported metadata only
             self._complete_s.pop(cluster, None)
-        self._heard[cluster] = _Heard(index, has_ns, self._clock(), through)
+        self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through)
         if complete:
             self._complete_s[cluster] = self._clock()
         claim = next((one for one in claims.all_claims(self._txn) if one.cluster == cluster), None)
@@ -111,7 +113,7 @@ class Mirrors:
             note = ops.NoteMirror(cluster, source, index, now_ns, node, *held)
             result = await self._writes.call(note, can_wait=claim is not None)
             if result.errno:
-                self._heard.pop(cluster, None)
+                self._last_reports.pop(cluster, None)
                 self._complete_s.pop(cluster, None)
                 raise FsError(result.errno, result.detail)
             if claim is None:
@@ -121,7 +123,7 @@ class Mirrors:
     async def forget(self, cluster: str) -> None:
         """Remove a mirror, and keep no more data for it. Raises ReplicationError."""
         await self._writes.call(ops.ForgetMirror(cluster))
-        self._heard.pop(cluster, None)
+        self._last_reports.pop(cluster, None)
         self._complete_s.pop(cluster, None)
         self._noted.pop(cluster, None)
 
@@ -129,9 +131,9 @@ class Mirrors:
         """Every mirror with its latest known position."""
         for claim in claims.all_claims(self._txn):
             known = _noted(claim)._replace(lapsed=claim.cluster in self._lapsed)
-            if (heard := self._heard.get(claim.cluster)) is not None:
-                silent_s = self._clock() - heard.at_s
-                known = known._replace(index=heard.index, has_ns=heard.has_ns, silent_s=silent_s, through=heard.through)
+            if (last := self._last_reports.get(claim.cluster)) is not None:
+                silent_s = self._clock() - last.at_s
+                known = known._replace(index=last.index, has_ns=last.has_ns, silent_s=silent_s, through=last.through)
             yield known
 
     def described(self) -> Iterator[changelog_pb2.KnownMirror]:
@@ -139,7 +141,7 @@ class Mirrors:
         now_s = self._clock()
         for known in self.progress():
             told = _described(self._txn, known, self._last_record())
-            if not told.heard:
+            if not told.has_reported:
                 told.silent_ms = int((now_s - self._began_s) * 1000)
                 if not told.announced:  # it may have been gone since the report that was logged
                     told.lag_ms = max(told.lag_ms, (self._writes.now_ns - known.has_ns) // 1_000_000)
@@ -193,7 +195,7 @@ def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb
         behind=behind,
         lag_ms=max(machine.last_time(txn) - known.has_ns, 0) // 1_000_000 if behind else 0,
         silent_ms=int((known.silent_s or 0) * 1000),
-        heard=known.silent_s is not None,
+        has_reported=known.silent_s is not None,
         through=known.through,
         lapsed=known.lapsed,
         site=held.site or known.cluster,

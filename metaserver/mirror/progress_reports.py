@@ -41,7 +41,7 @@ class Reports:
         self._between = OtherCluster(mirrors.through, resources.config.tls) if mirrors.through else None
         self.lapsed = False  # the source keeps no deleted data for this mirror
         self.trouble = ""  # why the source cannot be reached directly; empty: the last report arrived
-        self._unheard = ""  # why the last report did not arrive by any way
+        self._last_failure = ""  # why the last report did not arrive by any way
 
     async def run(self) -> None:
         try:
@@ -80,13 +80,13 @@ class Reports:
             through=self._between.source if self._between is not None else "",
             **mirror.holdings(txn, at)._asdict(),
         )
-        self.trouble = unheard = await self._tell(self._source, request)
-        if unheard and self._between is not None:
+        self.trouble = failure = await self._tell(self._source, request)
+        if failure and self._between is not None:
             request.of = self._cluster
-            unheard = await self._tell(self._between, request)
-        if unheard and unheard != self._unheard:
-            _log.warning("cannot report to the source which deleted data this mirror still needs", reason=unheard)
-        self._unheard = unheard
+            failure = await self._tell(self._between, request)
+        if failure and failure != self._last_failure:
+            _log.warning("cannot report to the source which deleted data this mirror still needs", reason=failure)
+        self._last_failure = failure
 
     async def _tell(self, cluster: OtherCluster, request: changelog_pb2.ReportRequest) -> str:
         """Send a report. Returns the reason for a failure, or an empty string."""

@@ -234,10 +234,10 @@ class _Downlink:
         is_private = leases.is_late(m.session) or any(leases.holds(m.session, ino) for ino in held)
         self._link.send(id=item.id, shared=link_pb2.Shared(is_private=is_private))
 
-    def heard(self, item: link_pb2.LinkItem) -> None:
-        m = item.heard
+    def acknowledged(self, item: link_pb2.LinkItem) -> None:
+        m = item.acknowledged
         for watcher in filter(None, (self._watchers.get(m.volume), self._of_volumes.get(m.volume))):
-            self._leader.acknowledgements.heard_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
+            self._leader.acknowledgements.acknowledge_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
 
     def presume(self, item: link_pb2.LinkItem) -> None:
         """Keep these files for a lease period, in which the session's Opens arrive. `open_files.presume` returns the undo."""
@@ -278,7 +278,7 @@ _ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {
     "alive": _Downlink.alive,
     "confirm": _Downlink.confirm,
     "share": _Downlink.share,
-    "heard": _Downlink.heard,
+    "acknowledged": _Downlink.acknowledged,
     "presume": _Downlink.presume,
     "watch_volumes": _Downlink.watch_volumes,
     "vouch": _Downlink.vouch,

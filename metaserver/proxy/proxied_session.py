@@ -177,9 +177,9 @@ class ProxiedSession:
     # --- to the leader ---
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
-        proxy, now_s = self._proxy, self.session.heard_s
-        if frame.holds_follow and frame.heard and self.stream is not None:
-            proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.heard))
+        proxy, now_s = self._proxy, self.session.last_contact_s
+        if frame.holds_follow and frame.acknowledged and self.stream is not None:
+            proxy.presume(self.session.id, proxy.acknowledgements.moved_until(self.stream, frame.acknowledged))
         if 0 < len(frame.report) <= REPORT_BYTES_MAX:
             before_gist, self._gist = self._gist, gist(frame.report)
             if self._gist != before_gist or frame.detach or now_s >= self._reported_s + proxy.count() / _IDLE_REPORTS_PER_S:
@@ -255,7 +255,7 @@ class ProxiedSession:
     def _send(self, frame: meta_pb2.ClientFrame, *, can_wait: bool = False) -> None:
         self._acked_seq = frame.acked_seq = self.session.acked_seq
         if frame.report:
-            self._report, self._reported_s = b"", self.session.heard_s
+            self._report, self._reported_s = b"", self.session.last_contact_s
         if self._channel is not None:
             self._channel.send(frame, can_wait=can_wait)
 

@@ -11,7 +11,7 @@ thousands of mounts that must not take an attach each. So the proxy
 
 Without a leader, the proxy accepts only mounts of snapshots. A new one gets a session of this node until there is a leader.
 It cannot learn of revocations then, so it stops after ALONE_S, or when it finds that it cannot follow a leader.
-A restart must not extend that time, so a node that has heard no leader since its start serves nothing.
+A restart must not extend that time, so a node that has not heard from a leader since its start serves nothing.
 """
 
 from __future__ import annotations
@@ -288,12 +288,12 @@ class ProxiedSessions:
     def _on_awaited(self, uplink: Uplink, change: link_pb2.Change) -> None:
         """Answer when no mount here shows the state before the change."""
 
-        def heard(holds_follow: bool) -> None:
+        def acknowledge(holds_follow: bool) -> None:
             answer = link_pb2.Change(volume=change.volume, session=change.session, seq=change.seq, holds_follow=holds_follow)
-            uplink.link.send(heard=answer)
+            uplink.link.send(acknowledged=answer)
 
         if not change.evicted:
-            self._acknowledgements.answer(change.session, change.seq, partial(heard, False))
+            self._acknowledgements.answer(change.session, change.seq, partial(acknowledge, False))
             return
         for ino in change.evicted:
             uplink.shared.pop(ino, None)
@@ -302,9 +302,9 @@ class ProxiedSessions:
             files = footprint.find_all(self._txn, change.evicted[1:])
             directory = footprint.find(self._txn, change.evicted[0])
         if directory is None:
-            heard(True)  # the leader refuses the lease then
+            acknowledge(True)  # the leader refuses the lease then
         else:
-            self._proxy.interest.evict(change.session, directory, files, heard)
+            self._proxy.interest.evict(change.session, directory, files, acknowledge)
 
 
 def _opening(attach: meta_pb2.Attach, connected: Caller, node: str) -> link_pb2.Open:

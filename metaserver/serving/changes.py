@@ -247,11 +247,11 @@ class LoggedChanges:
         self.admission.end(item.session, item.seq, outcome)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
-        if not self.acknowledgements.is_unheard(item.session, item.seq):
+        if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
             self._return_result(stream, request_id, item, outcome)
         elif changes_data(item.op):
             self._return_result(stream, request_id, item, outcome)
-            stream.frame.responses[-1].unheard = True
+            stream.frame.responses[-1].unacknowledged = True
         else:
 
             def acknowledged() -> None:

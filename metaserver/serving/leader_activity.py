@@ -107,7 +107,7 @@ class LeaderActivity:
 
     def take_report(self, session: LiveSession, raw: bytes, streams: int, *, is_last: bool) -> None:
         """`streams`: how many its identity has."""
-        now_s, gap_s = session.heard_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
+        now_s, gap_s = session.last_contact_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
         if not is_last and not session.reports.is_due(now_s, gap_s):
             return
         named = set(session.reports.set_aside)

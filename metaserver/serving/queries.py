@@ -427,9 +427,9 @@ def _object_request(query: Queries, session: LiveSession, stream: Stream, r: met
     query.objects.begin(stream, r, partial(query.damaged, session))
 
 
-#: The function for each read has its name. requests.py answers `await_heard`, which reads no state.
+#: The function for each read has its name. requests.py answers `await_acknowledged`, which reads no state.
 QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], None]]] = {
     kind: _object_request if kind in object_requests.ANSWERS else globals()[f"_{kind}"]
     for kind in READS
-    if kind != "await_heard"
+    if kind != "await_acknowledged"
 }

@@ -141,9 +141,11 @@ class Requests:
                 continue
             elif is_change:
                 self._changes.execute(session, stream, request, kind, raw)
-            elif kind == "await_heard":  # it reads no state, so it needs no barrier
+            elif kind == "await_acknowledged":  # it reads no state, so it needs no barrier
                 lane.suspend()
-                self._acknowledgements.answer(session.id, request.await_heard.seq, partial(_answer_empty, stream, request.id))
+                self._acknowledgements.answer(
+                    session.id, request.await_acknowledged.seq, partial(_answer_empty, stream, request.id)
+                )
             elif kind not in QUERIES:
                 wire.encode_error(stream.frame, request.id, FsError(errno.ENOSYS, "this server knows no such operation"))
             elif is_current:

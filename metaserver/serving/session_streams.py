@@ -121,7 +121,7 @@ class SessionStreams:
             if stream.detaching:
                 raise wire.FrameError("nothing may follow `detach`")
             self._sessions.spoke(session)
-            lane, began_s = stream.lane, session.heard_s
+            lane, began_s = stream.lane, session.last_contact_s
             frame = wire.decode_frame(raw)
             self._hear(session, stream, frame)
             # A frame without work is free at a modest rate. Any other runs at once if its identity has time left in its turn,
@@ -215,7 +215,7 @@ class SessionStreams:
             session.is_searching = False
             self._tables.open_files.confirm(session.id)
             self._sessions.listed(session)
-        stream.lease_ends_s = session.heard_s + (CACHED_S if frame.leaves else LEASE_S)
+        stream.lease_ends_s = session.last_contact_s + (CACHED_S if frame.leaves else LEASE_S)
         self._role.hear(stream, frame)
         if frame.leaves:
             stream.end(GONE)
@@ -225,11 +225,11 @@ class SessionStreams:
             self.forget_former(session.id)
         if (acked_seq := frame.acked_seq) > session.acked_seq:
             session.acked_seq = acked_seq
-        if frame.heard:
-            self._tables.acknowledgements.heard(stream, frame.heard, holds_follow=frame.holds_follow)
+        if frame.acknowledged:
+            self._tables.acknowledgements.acknowledge(stream, frame.acknowledged, holds_follow=frame.holds_follow)
         if self._activity is not None and frame.report:
             if self._sessions.is_rush and not frame.detach:
-                session.reports.skip(frame.report, session.heard_s)
+                session.reports.skip(frame.report, session.last_contact_s)
             else:
                 self._activity.take_report(session, frame.report, len(stream.budget.levels[0].streams), is_last=frame.detach)
 

@@ -13,7 +13,7 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.budgets import Budgets
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.endings import UNHEARD
+from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
@@ -64,7 +64,7 @@ class SessionTables:
         session = self.sessions.get(stream.session)
         if session is not None and stream.ending is None:
             _log.warning("a mount did not acknowledge invalidations in time", session=session.id, client=session.client)
-        stream.end(UNHEARD)
+        stream.end(IGNORES_INVALIDATIONS)
 
     def _delayed(self, streams: list[Stream], seconds: float) -> None:
         self.budgets.delayed(streams, seconds)

@@ -5,7 +5,7 @@ with `acknowledges` reports when they are in effect, in its own caches and in it
 - A change waits only for the streams that were notified because of it. Most changes concern no other mount.
 - It waits at most until the lease ends that the stream had at that moment. By then the client has dropped its caches, or has
   got a renewal, and the invalidations before it. The stream of a client that has not acknowledged by then ends.
-- A change of contents is answered at once. Its author waits with a request of its own (AwaitHeard).
+- A change of contents is answered at once. Its author waits with a request of its own (AwaitAcknowledged).
 - A client that often keeps changes waiting for more than SLOW_S loses the right to cache (limits/throttle.py).
 - A client whose lease rests gets a whole lease period, as if it had just renewed.
 - A lease outlasts its stream, because the client may not have noticed the end.
@@ -103,7 +103,7 @@ class Acknowledgements:
         self.notified(0, seq := next(self.own_seqs), [stream])
         self.answer(0, seq, then)
 
-    def is_unheard(self, session: int, seq: int) -> bool:
+    def is_unacknowledged(self, session: int, seq: int) -> bool:
         """Whether another mount may still show the state before the operation."""
         return (session, seq) in self._changes
 
@@ -123,21 +123,21 @@ class Acknowledgements:
         else:
             change.answers.append(lambda: go_on(change.holds_s))
 
-    def heard(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
+    def acknowledge(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
         """The client acknowledges all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
         while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
-            self._heard(stream, oldest.change, holds_follow)
+            self._acknowledge(stream, oldest.change, holds_follow)
 
     def moved_until(self, stream: Stream, notice: int) -> list[int]:
-        """The files that have lost a name in the changes that `heard` would acknowledge."""
+        """The files that have lost a name in the changes that `acknowledge` would acknowledge."""
         waiting = self._waiting.get(stream, _Waiting()).values()
         return [ino for one in itertools.takewhile(lambda one: one.notice <= notice, waiting) for ino in one.change.moved]
 
-    def heard_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
+    def acknowledge_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
         """A proxy acknowledges one change. Earlier ones may still wait for a slow mount there."""
         if (change := self._changes.get((session, seq))) in self._waiting.get(stream, ()):
             assert change is not None
-            self._heard(stream, change, holds_follow)
+            self._acknowledge(stream, change, holds_follow)
 
     def leave(self, stream: Stream) -> None:
         """Stop waiting for a stream: nothing that its client has cached is in use any more."""
@@ -160,10 +160,10 @@ class Acknowledgements:
         for stream in [stream for stream, waiting in self._waiting.items() if _oldest(waiting).deadline_s <= now_s]:
             self._too_slow(stream)
             while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).deadline_s <= now_s:
-                self._heard(stream, oldest.change, False)
+                self._acknowledge(stream, oldest.change, False)
         return min([_LOOK_S, *(_oldest(waiting).deadline_s - now_s for waiting in self._waiting.values())])
 
-    def _heard(self, stream: Stream, change: _Unacknowledged, holds_follow: bool) -> None:
+    def _acknowledge(self, stream: Stream, change: _Unacknowledged, holds_follow: bool) -> None:
         waiting = self._waiting[stream]
         del waiting[change]
         if not waiting:

@@ -75,7 +75,6 @@ class LiveSession:
         "first_attach_s",
         "has_leased",
         "has_reported_store",
-        "heard_s",
         "id",
         "identity",
         "is_returning",
@@ -83,6 +82,7 @@ class LiveSession:
         "is_transient",
         "is_unlisted",
         "is_vouched",
+        "last_contact_s",
         "opened_index",
         "permit",
         "process",
@@ -96,7 +96,7 @@ class LiveSession:
         "volume",
     )
 
-    def __init__(self, record: Session, heard_s: float, *, awaited: bool) -> None:
+    def __init__(self, record: Session, last_contact_s: float, *, awaited: bool) -> None:
         self.id = record.session
         self.is_transient = False  # as its last attach has said
         self.volume = record.volume
@@ -109,7 +109,7 @@ class LiveSession:
         self.acked_seq = record.acked_seq
         self.process = self.search = 0  # as in its last Attach at this leader
         self.is_searching = False  # the client has not used that attach's stream yet, and may choose another one
-        self.heard_s = heard_s
+        self.last_contact_s = last_contact_s
         self.awaited = awaited  # opened before this leadership, and not reconnected yet
         self.is_unlisted = awaited  # its open files are unknown: its client may have given up each attach at this leader
         self.first_attach_s = math.inf  # at this leader
@@ -122,7 +122,7 @@ class LiveSession:
         self.has_reported_store = False  # only the first report is logged (data/store_watch.py)
         self.fenced = False  # it has lost its right to go on, and is being closed
         self.stream: Stream | None = None
-        self.reports = MountReports(heard_s)
+        self.reports = MountReports(last_contact_s)
         self.slow_recall = (-math.inf, 0.0)  # when it last took long to return a directory, and how many seconds
 
     @property
@@ -244,16 +244,16 @@ class Sessions:
         return self._live.get(self._by_secret.get(secret, 0))
 
     def silent_s(self, session: LiveSession) -> float:
-        return self._clock() - session.heard_s
+        return self._clock() - session.last_contact_s
 
     def cut_off(self, session: LiveSession) -> None:
         """The link of its proxy has closed. Its last heartbeat may be old, and its client has to attach again now."""
-        session.heard_s, session.is_returning, session.is_vouched = self._clock(), True, False
+        session.last_contact_s, session.is_returning, session.is_vouched = self._clock(), True, False
 
     def spoke(self, session: LiveSession) -> None:
         """Record that the client has sent a frame after attaching."""
         session.used = True
-        session.heard_s = self._clock()
+        session.last_contact_s = self._clock()
 
     async def open(
         self,
@@ -346,7 +346,7 @@ class Sessions:
         opened = [one for one in own if one is not None]
         abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
         if replaces and abandoned:
-            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.heard_s))
+            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))
         detail = (
             f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
             "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
@@ -367,7 +367,7 @@ class Sessions:
         """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
         silent = [one for one in self._live.values() if one.stream is None and not one.is_unlisted and not one.closing]
         silent = [one for one in silent if not one.used or self._is_idle(one)]
-        silent.sort(key=lambda one: (one.used, one.heard_s))
+        silent.sort(key=lambda one: (one.used, one.last_contact_s))
         return next((one for one in silent if not self._owner.is_needed(one)), None)
 
     def _is_idle(self, session: LiveSession) -> bool:
@@ -422,7 +422,7 @@ class Sessions:
             session.stream.make_way(stream.process)
         session.stream = stream
         self._note_stream(session)
-        session.heard_s = now_s = self._clock()
+        session.last_contact_s = now_s = self._clock()
         session.first_attach_s = min(session.first_attach_s, now_s)
         if session.is_returning:
             self._returned = 1 + (self._returned if now_s < self._returned_s + RETURNING_S else 0)
@@ -489,7 +489,7 @@ class Sessions:
         now = self._clock()
         self._returned_s = min(self._returned_s + seconds, now)
         for session in self._live.values():
-            session.heard_s = min(session.heard_s + seconds, now)
+            session.last_contact_s = min(session.last_contact_s + seconds, now)
             session.first_attach_s += seconds
 
     async def sweep(self) -> None:
@@ -497,8 +497,8 @@ class Sessions:
         horizon_s = self._clock() - self.ttl_s
         for session in [one for one in self._unlisted if self._is_overdue(one, one.first_attach_s)]:
             self.listed(session)  # or a client that only attaches would keep all removed files from being deleted
-        for session in [live for live in self._live.values() if live.heard_s < horizon_s]:
-            if session.closing or not self._is_overdue(session, session.heard_s):
+        for session in [live for live in self._live.values() if live.last_contact_s < horizon_s]:
+            if session.closing or not self._is_overdue(session, session.last_contact_s):
                 continue
             try:
                 await self.close(session, expired=True)

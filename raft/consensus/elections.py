@@ -81,8 +81,8 @@ class Elections(Upstream):
         self._rng = rng
         self._votes: set[str] = set()
         self._asking = 0  # the term of the current PreVote round, 0 = none
-        self._heard_leader_at = -NEVER
-        self._led_at = -NEVER  # when it last heard a leader, or was one; a lost connection does not reset this
+        self._leader_contact_at = -NEVER
+        self._led_at = -NEVER  # when it last heard from a leader, or was one; a lost connection does not reset this
         self._replies: list[tuple[str, Message]] = []  # sent when the terms and votes in them are durable
         self._transfer_to: str | None = None
         self._transfer_token: object | None = None
@@ -116,13 +116,13 @@ class Elections(Upstream):
         return self._rng.uniform(self.timing.election_min_s, self.timing.election_max_s)
 
     def _hears_leader(self) -> bool:
-        """True if the leader was heard within the shortest election timeout, so no election is needed."""
+        """True if this node heard from the leader within the shortest election timeout, so no election is needed."""
         if self.role == LEADER:
             return True
-        return self.leader is not None and self._clock() - self._heard_leader_at < self.timing.election_min_s
+        return self.leader is not None and self._clock() - self._leader_contact_at < self.timing.election_min_s
 
     def alone_s(self) -> float:
-        """The time since this node last heard a leader, or was one. Infinite if it has not since its start."""
+        """The time since this node last heard from a leader, or was one. Infinite if it has not since its start."""
         return 0.0 if self.role == LEADER else self._clock() - self._led_at
 
     def _is_up_to_date(self, last_index: int, last_term: int) -> bool:
@@ -143,20 +143,20 @@ class Elections(Upstream):
         self._votes.clear()
         self._election_at = self._clock() + self._election_timeout()
         if leader is not None:
-            self._heard_leader_at = self._clock()
+            self._leader_contact_at = self._clock()
             self._transfer_is_over(leader)
         self.leader = leader
         if was_leader:
             self._led_at = self._clock()
             self._leadership_lost()
 
-    def _heard(self, leader: str) -> None:
+    def _note_leader_contact(self, leader: str) -> None:
         """Record a sign of life from the leader of this term."""
         if self.leader not in (None, leader) or self.role == LEADER:
             raise LogCorrupt(f"two leaders in term {self.term}: {self.leader or self.name} and {leader}")
         if self.role != FOLLOWER or self.leader is None:
             self._follow(self.term, leader)
-        self._heard_leader_at = self._led_at = now = self._clock()
+        self._leader_contact_at = self._led_at = now = self._clock()
         self._election_at = now + self._election_timeout()
         self._asking = 0
 
@@ -293,7 +293,7 @@ class Elections(Upstream):
         if self.role == LEADER or name != self.leader:
             return
         # The leader's process has probably ended. Ask for votes early, and answer PreVotes as a node that hears no leader.
-        self._heard_leader_at = -NEVER
+        self._leader_contact_at = -NEVER
         soon = self._clock() + self._rng.uniform(self.timing.broken_min_s, self.timing.broken_max_s)
         self._election_at = min(self._election_at, soon)
 

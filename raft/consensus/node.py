@@ -184,7 +184,7 @@ class RaftNode(Replication):
             return
         after, token, round_ = self._unconfirmed
         horizon = self._clock() - self.timing.election_max_s
-        alive = {name for name, peer in self.peers.items() if peer.heard_at > horizon and self.is_connected(name)}
+        alive = {name for name, peer in self.peers.items() if peer.last_contact_at > horizon and self.is_connected(name)}
         refusal = self._refusal()
         try:
             members.require_quorum(after, frozenset(alive | {self.name}))
@@ -293,10 +293,10 @@ class RaftNode(Replication):
         if 0 <= gap <= 3 * self.timing.heartbeat_s:
             return
         for peer in self.peers.values():
-            peer.heard_at = now
+            peer.last_contact_at = now
             peer.sent_at = min(peer.sent_at, now)
         if gap < 0:
-            self._heard_leader_at = min(self._heard_leader_at, now)
+            self._leader_contact_at = min(self._leader_contact_at, now)
             self._election_at = now + self._election_timeout()
         elif self._election_at < now + self.timing.heartbeat_s:
             self._election_at = now + self._rng.uniform(1, 2) * self.timing.heartbeat_s
@@ -626,7 +626,7 @@ class RaftNode(Replication):
     # -- images: the leader's side ---------------------------------------------------------------------------------------------
 
     def _offer_image(self, name: str, peer: Progress, now: float) -> None:
-        if now < self._offer_at.get(name, now) or now - peer.heard_at > self.timing.stalled_s:
+        if now < self._offer_at.get(name, now) or now - peer.last_contact_at > self.timing.stalled_s:
             return
         self._offer_at[name] = now + self.timing.heartbeat_s
         newest = self._images.newest()
@@ -635,7 +635,7 @@ class RaftNode(Replication):
                 log.warning("a state image for %s was in vain, and another one is made; check its disk and its network", name)
                 peer.given_up = False
             if peer.catch_up is None or not peer.catch_up.is_waiting:
-                peer.catch_up = CatchUp(self.raft_log.base_index, peer.heard_at, is_waiting=True)
+                peer.catch_up = CatchUp(self.raft_log.base_index, peer.last_contact_at, is_waiting=True)
             self._images.want()
             return
         if peer.offered is None or peer.offered[0] != newest.index:
@@ -650,7 +650,7 @@ class RaftNode(Replication):
         if self.role != LEADER or message.term != self.term or peer is None:
             return
         now = self._clock()
-        peer.heard_at = now
+        peer.last_contact_at = now
         newest = self._images.newest()
         if newest is None or (newest.index, newest.term) != (message.index, message.index_term):
             self.send(sender, ImagePiece(self.term, message.index, message.index_term, message.offset, b""))
@@ -675,7 +675,7 @@ class RaftNode(Replication):
             return
         if message.term > self.term:
             self._follow(message.term, sender)
-        self._heard(sender)
+        self._note_leader_contact(sender)
         offered = ImageMeta(message.index, message.index_term, message.size, message.checksum)
         if offered.index <= self.commit_index:
             self._pull(offered, offered.size)  # this node has the whole file
@@ -692,7 +692,7 @@ class RaftNode(Replication):
             return
         if (message.index, message.index_term) != (incoming.index, incoming.term):
             return
-        self._heard(sender)
+        self._note_leader_contact(sender)
         if message.offset != self._pulled_at:
             return  # a duplicate: requesting the next piece again would double the stream
         if not message.data:

@@ -28,10 +28,10 @@ class Progress:
         "catch_up",
         "commit_told",
         "given_up",
-        "heard_at",
         "held_until",
         "inflight",
         "inflight_bytes",
+        "last_contact_at",
         "match",
         "next",
         "offered",
@@ -49,7 +49,7 @@ class Progress:
         self.probing = True
         self.round = 0  # the newest confirmation round that it answered
         self.round_sent = 0  # the newest confirmation round sent to it
-        self.heard_at = now
+        self.last_contact_at = now
         self.sent_at = NEVER
         self.commit_told = 0
         self.inflight: deque[tuple[int, int]] = deque()  # (last index, bytes) of unanswered messages with entries

@@ -53,7 +53,7 @@ class Replication(Elections):
         self.noop_index = 0  # leader: the first entry of its term
         self.round = 0  # leader: the newest confirmation round
         self._confirmed_round = 0  # leader: the newest one that a majority has answered
-        self._heard_round = (0, 0)  # follower: a term, and the newest round received in it
+        self._received_round = (0, 0)  # follower: a term, and the newest round received in it
         self._learned = 0  # follower: the leader's commit index, as far as it was checked against this log
         self._tokens: dict[int, object] = {}  # leader: the tokens of waiting entries
         self._reply: AppendReply | None = None  # follower: sent after the sync
@@ -114,7 +114,7 @@ class Replication(Elections):
     def _check_quorum(self, now: float) -> None:
         """Thesis 6.2. A voter counts as reached for one election timeout after its last answer."""
         horizon = now - self.timing.election_max_s
-        if not self._is_majority({name for name, peer in self.peers.items() if peer.heard_at >= horizon} | {self.name}):
+        if not self._is_majority({name for name, peer in self.peers.items() if peer.last_contact_at >= horizon} | {self.name}):
             self._follow(self.term, None)
 
     # -- sending -------------------------------------------------------------------------------------------------------------
@@ -178,16 +178,16 @@ class Replication(Elections):
             return
         if message.term > self.term:
             self._follow(message.term, sender)
-        self._heard(sender)
+        self._note_leader_contact(sender)
         # Only the newest reply of a flush is sent, so it must name the highest round of this term, not that of the last
         # message.
-        term, newest = self._heard_round
-        self._heard_round = (self.term, max(newest, message.round) if term == self.term else message.round)
+        term, newest = self._received_round
+        self._received_round = (self.term, max(newest, message.round) if term == self.term else message.round)
         match = self._take(message)
         if match is None:
-            self._reply = AppendReply(self.term, False, self._hint(message.prev_index), self._heard_round[1])
+            self._reply = AppendReply(self.term, False, self._hint(message.prev_index), self._received_round[1])
             return
-        self._reply = AppendReply(self.term, True, match, self._heard_round[1])
+        self._reply = AppendReply(self.term, True, match, self._received_round[1])
         # Beyond `match` this log may still differ from the leader's. `_synced` moves the commit index, once the entries are
         # durable.
         self._learned = max(self._learned, min(message.commit, match))
@@ -265,7 +265,7 @@ class Replication(Elections):
         peer = self.peers.get(sender)
         if self.role != LEADER or message.term != self.term or peer is None:
             return
-        peer.heard_at = self._clock()
+        peer.last_contact_at = self._clock()
         peer.applied = message.point
         peer.round = max(peer.round, min(message.round, self.round))
         if message.success:
@@ -277,7 +277,7 @@ class Replication(Elections):
         elif message.match < peer.next - 1:
             peer.refused(message.match, self._clock() + self.timing.heartbeat_s)
         if peer.catch_up is not None:
-            peer.catch_up.answered(peer.match, peer.heard_at)
+            peer.catch_up.answered(peer.match, peer.last_contact_at)
             if peer.match >= self.commit_index:
                 log.info("%s has caught up after its state image", sender)
                 peer.catch_up = None

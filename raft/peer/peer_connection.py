@@ -116,7 +116,7 @@ class PeerConnection(asyncio.Protocol):
         self.why = "the other side closed it"
         self.faulted = False  # it ended because of an error of the other side
         self.address = "?"
-        self.heard_at = clock()
+        self.last_contact_at = clock()
         self.pinged_at = clock()
         self.bytes_in = 0
         self.bytes_out = 0
@@ -181,7 +181,7 @@ class PeerConnection(asyncio.Protocol):
         with contextlib.suppress(OSError):
             line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._set_deadline(self._limits.handshake_s, self._too_slow)
-        self.heard_at = self._clock()
+        self.last_contact_at = self._clock()
         self._owner.made(self)
         if self._transport.is_closing():
             return
@@ -192,7 +192,7 @@ class PeerConnection(asyncio.Protocol):
             self._flush_tls()
 
     def data_received(self, data: bytes) -> None:
-        self.heard_at = self._clock()
+        self.last_contact_at = self._clock()
         self.bytes_in += len(data)
         if self.state is State.CLOSED:
             return
@@ -258,7 +258,7 @@ class PeerConnection(asyncio.Protocol):
 
     def _frame(self, frame: Message | Control) -> None:
         if isinstance(frame, Refusal):
-            self._heard_refusal(frame)
+            self._on_refusal(frame)
         elif self.state is State.OPEN:
             if isinstance(frame, Ping):
                 self.send(encode(Pong(frame.id)))
@@ -267,13 +267,13 @@ class PeerConnection(asyncio.Protocol):
             elif not isinstance(frame, Pong):
                 self._owner.message(self, frame)
         elif self.state is State.GREETING and isinstance(frame, Hello):
-            self._heard_hello(frame)
+            self._on_hello(frame)
         elif self.state is State.WELCOMING and isinstance(frame, Welcome):
-            self._heard_welcome(frame)
+            self._on_welcome(frame)
         elif self.state is not State.LINGERING:
             raise WireError(f"{type(frame).__name__} in the middle of the handshake")
 
-    def _heard_hello(self, hello: Hello) -> None:
+    def _on_hello(self, hello: Hello) -> None:
         refusal = self._owner.judge(self, hello)
         if refusal is not None:
             self.refuse(refusal)
@@ -283,7 +283,7 @@ class PeerConnection(asyncio.Protocol):
         if hello.name < self._name:
             self._write(encode(Welcome(self._owner.next_serial())))
 
-    def _heard_welcome(self, welcome: Welcome) -> None:
+    def _on_welcome(self, welcome: Welcome) -> None:
         assert self.hello is not None
         if self.hello.name < self._name:
             self.serial = welcome.serial
@@ -298,7 +298,7 @@ class PeerConnection(asyncio.Protocol):
         self._splitter.limit = FRAME_BYTES_MAX
         self._owner.opened(self)
 
-    def _heard_refusal(self, refusal: Refusal) -> None:
+    def _on_refusal(self, refusal: Refusal) -> None:
         """The other side ends the connection. When both refuse, both receive the reason."""
         if self.state is not State.LINGERING:
             self.close(f"it refused this node: {refusal.detail}")

@@ -414,8 +414,8 @@ class PeerTransport:
         self._ticked_at = now
         for connection in list(self._open.values()):
             if paused:  # this process was paused: what arrived meanwhile has not been read yet
-                connection.heard_at = now
-            silence = now - connection.heard_at
+                connection.last_contact_at = now
+            silence = now - connection.last_contact_at
             if self._contexts and connection.certificate and not self._contexts.accepts(connection.certificate):
                 connection.abort("its certificate has expired, or its CA is no longer trusted")
             elif silence >= limits.silence_s:

@@ -90,7 +90,7 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     ticks = itertools.count()
     session = live(site, flooder)
     stream = session.stream
-    stream.lane.share.clock = lambda: session.heard_s + next(ticks) * SHARED.turn_s / 4
+    stream.lane.share.clock = lambda: session.last_contact_s + next(ticks) * SHARED.turn_s / 4
     flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
     deliver(site, flooder, flood[:1000])
     deliver(site, flooder, flood[1000:], renew=True)
@@ -121,7 +121,7 @@ async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(
     fields["parent"] = admin.root  # outside the grant
     share = live(site, eve).stream.lane.share
     await until(lambda: not share.is_due)
-    share.clock = lambda: live(site, eve).heard_s  # one turn is enough for the frame
+    share.clock = lambda: live(site, eve).last_contact_s  # one turn is enough for the frame
     stream = deliver(site, eve, [first, *(pb.Request(id=number, seq=1, **change) for number in (2, 3))])
     assert (stream.in_flight, list(stream.frame.responses)) == (3, [])
     if first_is == "given up":

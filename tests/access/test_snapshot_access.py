@@ -233,9 +233,9 @@ async def test_a_grant_for_one_snapshot_outlives_its_directory_but_does_not_foll
 
 
 async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -> None:
-    live, other = await sample(admin, b"heard"), await site.admin.peer()
+    live, other = await sample(admin, b"known"), await site.admin.peer()
 
-    async def heard() -> set[bytes | int]:
+    async def invalidated() -> set[bytes | int]:
         await other.read(confirm=pb.Confirm())
         notes, other.notes = other.notes, []
         deleted = [one.inval_inode.ino for one in notes if one.inval_inode.whole_snapshot]
@@ -243,14 +243,14 @@ async def test_others_hear_when_snapshots_come_and_go(site: Site, admin: Peer) -
 
     assert (await other.lookup(NAME, live.top)).errno == errno.ENOENT
     first = await snap(admin, live.top)
-    assert await heard() == {NAME}
+    assert await invalidated() == {NAME}
     second = await snap(admin, live.top, b"v2")
     assert not await stat(other, old(first, live).file)
     assert not await delete(admin, first)
-    assert await heard() == {old(first, live).top}
+    assert await invalidated() == {old(first, live).top}
     assert [one.name for one in (await other.read(readdir=pb.ReadDir(ino=list_of(live.top)))).entries] == [b"v2"]
     assert not await delete(admin, second)
-    assert await heard() == {NAME, b"v2", old(second, live).top}
+    assert await invalidated() == {NAME, b"v2", old(second, live).top}
 
 
 async def test_the_admin_port_confines_a_tenant_and_gives_no_data(site: Site, admin: Peer) -> None:

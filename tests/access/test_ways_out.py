@@ -196,7 +196,7 @@ async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no
         await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
         assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
         ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
-        eve.send(released=[scene.own.file], heard=2**32)
+        eve.send(released=[scene.own.file], acknowledged=2**32)
         await moving
         assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
 
@@ -332,7 +332,7 @@ async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_ou
 # --- through notifications ---
 
 
-async def heard(eve: Intruder) -> list[pb.Notification]:
+async def notifications(eve: Intruder) -> list[pb.Notification]:
     await eve.ask(pb.Confirm())
     notes, eve.notes = eve.notes, []
     return notes
@@ -344,14 +344,14 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
         await eve.ask(pb.ReadDir(ino=scene.own.dir))
         ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.other.top, name=b"second")))
         await sample(scene.admin, SECRET)
-        assert await heard(eve) == []
+        assert await notifications(eve) == []
         await scene.move(scene.own.top, b"dir", scene.other.top, SECRET)
         await sample(scene.admin, SECRET, scene.own.dir)
-        notes = await heard(eve)
+        notes = await notifications(eve)
         assert {note.inval_entry.name for note in notes} == {b"", b"dir"}
         assert scene.own.dir in [note.inval_directory.ino for note in notes], "its listing would be stale if it came back"
         await sample(scene.admin, b"later", scene.own.dir)
-        assert await heard(eve) == []
+        assert await notifications(eve) == []
 
 
 async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
@@ -449,7 +449,7 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
         assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
         await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
         await mkdir(scene.admin, SECRET, scene.own.dir)
-        assert {note.inval_entry.name for note in await heard(eve)} == {b""}
+        assert {note.inval_entry.name for note in await notifications(eve)} == {b""}
     for path in (b"home/private/below", b"home/private/none"):
         async with scene.eve(subdir=path) as eve:
             assert (await eve.ended()).code == pb.End.PERMISSION_DENIED

@@ -125,9 +125,9 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
         assert not found.values("keelfs_volume_unprotected")
         follower = copy.server.leader_state.mirroring.follower
-        await until(lambda: not follower.heard.trouble)  # at first, the source "has not been reached yet"
+        await until(lambda: not follower.source_report.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
-        await until(lambda: follower.heard.trouble)
+        await until(lambda: follower.source_report.trouble)
         lags = [(await scrape(copy.server))("keelfs_mirror_lag_seconds") for _ in range(2)]
         assert 0 < lags[0] < lags[1]
 

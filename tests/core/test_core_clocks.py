@@ -124,4 +124,4 @@ def test_the_claim_of_a_mirror_has_the_steady_time(wrong_ns: int) -> None:
     world.wrong_ns = wrong_ns
     has_ns = world.now_ns
     world.serve(e.NoteMirror("mirror", "host:1", world.index, has_ns))
-    assert [(one.now_ns, one.heard_ns) for one in claims.all_claims(world.txn)] == [(has_ns, machine.last_time(world.txn))]
+    assert [(one.now_ns, one.reported_ns) for one in claims.all_claims(world.txn)] == [(has_ns, machine.last_time(world.txn))]

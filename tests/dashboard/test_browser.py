@@ -378,7 +378,7 @@ def test_mirrors_at_the_source_and_at_the_mirror(admin, scene):
         admin.page.goto(served.link)
         admin.follow("Mirrors")
         admin.shows("This cluster is a mirror, and follows its source.")
-        admin.shows("Source last heard")
+        admin.shows("Last contact with the source")
         admin.page.goto("about:blank")
 
 

@@ -127,8 +127,8 @@ class Scene:
         return [entry[0] for entry in reads.readdir(state, ino, 0, 1 << 20).entries]
 
     @contextlib.asynccontextmanager
-    async def away(self, *, is_heard: bool = False) -> AsyncIterator[None]:
-        """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `is_heard`: its own frames
+    async def away(self, *, can_send: bool = False) -> AsyncIterator[None]:
+        """Mount `one` hears nothing and cannot connect, but keeps its leases until its stream ends. `can_send`: its own frames
         still arrive."""
         meta, back = self.one.meta, asyncio.Event()
         search, reconnects = meta.dialer.search, meta.connector.reconnects
@@ -140,7 +140,7 @@ class Scene:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(meta.dialer, "search", search_later)
             patch.setattr(meta.receiver, "frame", lambda frame: None)
-            if not is_heard:
+            if not can_send:
                 patch.setattr(meta.session, "next_frame", lambda due: None)
             try:
                 yield

@@ -47,7 +47,7 @@ async def test_closed_files_arrive_after_the_session_has_expired(both: Scene) ->
 
 
 async def test_changes_whose_answers_were_lost_are_applied_once(both: Scene) -> None:
-    async with both.away(is_heard=True):
+    async with both.away(can_send=True):
         await both.one.write("d/log", b"once", os.O_APPEND)
         await both.one.rename("d/log", "d/moved")
         both.one.meta.router.journal.hurry()

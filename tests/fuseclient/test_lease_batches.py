@@ -225,7 +225,7 @@ async def test_the_service_holds_an_open_file_of_a_batch(both: Scene) -> None:
     """Otherwise another mount could delete it while this one is cut off."""
     fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
     leader = both.harness.server.leader_state
-    async with both.away(is_heard=True):
+    async with both.away(can_send=True):
         both.one.meta.router.journal.hurry()
         await until(lambda: b"f" in both.at_server("d"))
         assert leader.tables.open_files.held(ino)

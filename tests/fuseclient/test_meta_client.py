@@ -465,12 +465,12 @@ async def test_a_notice_that_crosses_the_goodbye_is_not_acknowledged(
     service: FakeMeta, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server refused the frame after `detach`, and the session stayed until it expired."""
-    client, heard = await connected(service, clock), []
-    client.events.in_effect.subscribe(heard.append)
+    client, seen = await connected(service, clock), []
+    client.events.in_effect.subscribe(seen.append)
     end = service.live.end
     monkeypatch.setattr(service.live, "end", lambda code: service.live.write(pb.ServerFrame(notice=1)))
     closing = asyncio.create_task(client.close())
-    await until(lambda: heard)
+    await until(lambda: seen)
     end(pb.End.OK)
     await closing
     assert service.live.frames[-1].detach

@@ -351,48 +351,48 @@ async def test_deadlines_fail_the_caller_and_keep_the_change() -> None:
 
 async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> None:
     waits: dict[int, asyncio.Future[None]] = {}
-    heard: list[int] = []
+    acknowledged: list[int] = []
 
     def in_effect(notifications: Sequence[pb.Notification]) -> asyncio.Future[None] | None:
         return waits.get(notifications[0].inval_inode.ino)
 
     events = SessionEvents()
     events.in_effect.subscribe(in_effect)
-    acknowledger = Acknowledger(lambda raw: heard.append(pb.ClientFrame.FromString(raw).heard), events)
+    acknowledger = Acknowledger(lambda raw: acknowledged.append(pb.ClientFrame.FromString(raw).acknowledged), events)
     waits[2], waits[3] = asyncio.Future(), asyncio.Future()
     for notice in (1, 2, 3, 4):
         acknowledger.take(pb.ServerFrame(notice=notice, notifications=[pb.Notification(inval_inode=pb.InvalInode(ino=notice))]))
-    assert heard == [1]
+    assert acknowledged == [1]
     waits[3].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert heard == [1]
+    assert acknowledged == [1]
     waits[2].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert heard == [1, 4]
+    assert acknowledged == [1, 4]
     acknowledger.close()
 
 
 @pytest.mark.parametrize("stream_ends", [False, True])
 async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_stream_is_alive(stream_ends: bool) -> None:
-    heard: list[bytes] = []
+    acknowledged: list[bytes] = []
     events, waits = SessionEvents(), [asyncio.Future[None](), asyncio.Future[None]()]
     for wait in (*waits, None):
         events.in_effect.subscribe(lambda notifications, wait=wait: wait)
-    acknowledger = Acknowledger(heard.append, events)
+    acknowledger = Acknowledger(acknowledged.append, events)
     acknowledger.take(pb.ServerFrame(notice=1))
     waits[0].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert not heard
+    assert not acknowledged
     if stream_ends:
         acknowledger.close()
     else:
         waits[1].set_result(None)
     for _ in range(10):
         await asyncio.sleep(0)
-    assert len(heard) == (not stream_ends)
+    assert len(acknowledged) == (not stream_ends)
 
 
 def test_the_places_of_a_slice_are_not_divided() -> None:

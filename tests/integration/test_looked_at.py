@@ -17,7 +17,7 @@ from typing import Final
 
 import pytest
 
-from keelfs.metaserver.session.endings import UNHEARD
+from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
 from tests.cluster import Cluster
 from tests.integration import slow_steps
 from tests.waiting import wait_for
@@ -284,7 +284,7 @@ def test_mounts_that_change_one_page_at_the_same_time_do_not_wait_for_each_other
         list(programs.map(change, mounts * 2))
     for mount in mounts:
         assert (mount / "page").read_bytes() == (b"x" * 15).ljust(64, b"\0")
-        assert UNHEARD.detail not in mount.with_suffix(".log").read_text()
+        assert IGNORES_INVALIDATIONS.detail not in mount.with_suffix(".log").read_text()
 
 
 @pytest.mark.soak

@@ -67,7 +67,7 @@ def test_a_killed_source_is_replaced_comes_back_fenced_and_becomes_a_mirror(site
     [known] = sites.json("mirror", "list", old)
     sites.serve("new")
     sites.await_mirror(new)
-    wait_for(lambda: sites.json("mirror", "list", old)[0]["heard"], "the mirror's word")
+    wait_for(lambda: sites.json("mirror", "list", old)[0]["has_reported"], "the mirror's word")
     sites.refused(1, "it still owns its data", "mirror", "lost", old)
     sites.servers["new"].kill()
     (sites.mountpoint / "lost").write_text("lost")

@@ -19,7 +19,7 @@ NO_BACKUPS = {"store": "", "has_state": False}
 
 
 def mirror(**fields: Any) -> KnownMirror:
-    return KnownMirror(**{"cluster": "far", "heard": True, "own_store": True, "covers": ["*"]} | fields)
+    return KnownMirror(**{"cluster": "far", "has_reported": True, "own_store": True, "covers": ["*"]} | fields)
 
 
 def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
@@ -45,7 +45,7 @@ def seen(*mirrors: KnownMirror, **status: Any) -> ClusterView:
         ((mirror(lacks={"v": "lacks blocks"}),), "what the mirror lacks", "the mirror lacks blocks"),
         ((mirror(lacks={"v": "lacks blocks"}), mirror(lag_ms=5000, lacks={"w": "lacks blocks"})), "the last 5 s", ""),
         (
-            (mirror(heard=False, lag_ms=7200_000),),
+            (mirror(has_reported=False, lag_ms=7200_000),),
             "the last 2 hours",
             "the mirror has not reported to this leader yet, and may be 2 hours behind",
         ),

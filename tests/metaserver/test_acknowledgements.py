@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.endings import UNHEARD
+from keelfs.metaserver.session.endings import IGNORES_INVALIDATIONS
 from keelfs.metaserver.session.streams import Stream
 from tests.metaserver.bare_stream import bare_stream
 
@@ -11,7 +11,7 @@ from tests.metaserver.bare_stream import bare_stream
 class Scene:
     def __init__(self) -> None:
         self.now_s = 100.0
-        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(UNHEARD))
+        self.table = Acknowledgements(lambda: self.now_s, lambda stream: stream.end(IGNORES_INVALIDATIONS))
         self.answered: list[int] = []
 
     def stream(self, *, acknowledges: bool = True) -> Stream:
@@ -40,9 +40,9 @@ def test_an_answer_waits_for_every_mount_that_was_notified() -> None:
     one, two = scene.stream(), scene.stream()
     scene.change(1, one, two)
     scene.change(2, two)
-    scene.table.heard(one, 1)
+    scene.table.acknowledge(one, 1)
     assert not scene.answered
-    scene.table.heard(two, 1)  # both changes are in its first frame
+    scene.table.acknowledge(two, 1)  # both changes are in its first frame
     assert scene.answered == [1, 2]
     assert not scene.table.unfinished
 
@@ -53,7 +53,7 @@ def test_a_number_acknowledges_all_frames_up_to_it_and_none_after_it() -> None:
     for seq in (1, 2, 3):
         scene.change(seq, stream)
         stream.gather()
-    scene.table.heard(stream, 2)
+    scene.table.acknowledge(stream, 2)
     assert scene.answered == [1, 2]
 
 
@@ -61,7 +61,7 @@ def test_an_acknowledgement_may_come_before_the_result() -> None:
     scene = Scene()
     stream = scene.stream()
     scene.table.notified(1, 1, [stream])
-    scene.table.heard(stream, 1)
+    scene.table.acknowledge(stream, 1)
     scene.table.answer(1, 1, lambda: scene.answered.append(1))
     assert scene.answered == [1]
 
@@ -73,7 +73,7 @@ def test_nothing_remains_of_changes_that_nobody_here_asked_for() -> None:
     for seq in range(1, 4):
         scene.table.notified(1, seq, [stream])
     assert scene.table.unfinished == 3
-    scene.table.heard(stream, 1)
+    scene.table.acknowledge(stream, 1)
     assert scene.table.unfinished == 0
 
 
@@ -81,14 +81,14 @@ def test_a_silent_mount_delays_others_for_one_lease_and_loses_its_stream() -> No
     scene = Scene()
     frozen, well = scene.stream(), scene.stream()
     scene.change(1, frozen, well)
-    scene.table.heard(well, 1)
+    scene.table.acknowledge(well, 1)
     scene.now_s += 4.9
     scene.table.look()
     assert not scene.answered
     scene.now_s += 0.2
     scene.table.look()
     assert scene.answered == [1]
-    assert (frozen.ending, well.ending) == (UNHEARD, None)
+    assert (frozen.ending, well.ending) == (IGNORES_INVALIDATIONS, None)
 
 
 def test_a_stream_that_ends_is_not_waited_for() -> None:

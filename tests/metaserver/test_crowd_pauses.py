@@ -74,6 +74,6 @@ def test_a_mount_that_a_proxy_has_accepted_without_a_leader_keeps_its_session_al
     proxy, session = MagicMock(ttl_s=60.0), Mock(id=1, acked_seq=0, identity="")
     proxied = ProxiedSession(proxy, session, None, None)
     for now_s in (0.0, 10.0, 20.0):
-        session.heard_s = now_s
+        session.last_contact_s = now_s
         proxied.hear(pb.ClientFrame())
     assert proxy.link.get().alive.add.call_count == 2

@@ -183,7 +183,7 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
     state = served.server.leader_state
     session = state.sessions.get(peer.attached.session)
     share = session.stream.lane.share
-    share.clock = lambda: session.heard_s + 1
+    share.clock = lambda: session.last_contact_s + 1
     debts = []
     for _ in range(100):
         before_s = share.debt_s
@@ -212,7 +212,7 @@ async def test_no_session_expires_while_others_are_still_returning(tmp_path: Pat
     async with serving(tmp_path, volume=False) as harness:
         table = harness.server.leader_state.sessions
         assert (await harness.peer(session=first.session, secret=first.secret)).attached.sessions == 2
-        table.get(second.session).heard_s -= 100
+        table.get(second.session).last_contact_s -= 100
         await table.sweep()
         assert len(table) == 2
         monkeypatch.setattr(sessions, "RETURNING_S", 0)

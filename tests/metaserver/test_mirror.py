@@ -397,7 +397,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: copy.server.leader_state.mirroring.follower.heard.trouble)
+        await until(lambda: copy.server.leader_state.mirroring.follower.source_report.trouble)
         with pytest.raises(grpc.aio.AioRpcError, match="lacks data"):
             await stub.Promote(changelog_pb2.PromoteRequest())
         await stub.Promote(changelog_pb2.PromoteRequest(force=True))
@@ -469,7 +469,7 @@ async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
 async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
-        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.heard.trouble)
+        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.source_report.trouble)
 
 
 async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
@@ -485,6 +485,6 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
         async with serving(tmp_path / "restored", volume=False) as source:
             copied(lost, tmp_path / "away", address=source.admin)
             async with serving(tmp_path / "away", volume=False) as copy:
-                await until(lambda: copy.server.leader_state.mirroring.follower.heard.needs_copy)
+                await until(lambda: copy.server.leader_state.mirroring.follower.source_report.needs_copy)
                 known = source.server.leader_state.mirroring.followed_by
                 await until(lambda: all(one.silent_ms > 300 for one in known.described()))

@@ -101,7 +101,7 @@ async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_pat
     async with chain(tmp_path) as (source, middle, last):
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: last.server.leader_state.mirroring.follower.heard.trouble)
+        await until(lambda: last.server.leader_state.mirroring.follower.source_report.trouble)
         await until(lambda: readers(middle))
         await promote(last)
         await equal(last, middle)

@@ -138,7 +138,7 @@ async def test_a_client_moves_to_a_better_node_and_tells_the_old_one(site: Site)
         meta.dialer.placement._named = parse_address(new.listen)  # noqa: SLF001
         await until(lambda: str(meta.dialer.current) == new.listen, "the move")
         await look(meta)
-        assert (meta.session_id, stream.lease_ends_s - session.heard_s) == (session.id, pytest.approx(1.0))
+        assert (meta.session_id, stream.lease_ends_s - session.last_contact_s) == (session.id, pytest.approx(1.0))
 
 
 @pytest.mark.parametrize("reason", ["no-volume", "denied"])
@@ -296,8 +296,8 @@ async def test_an_idle_mount_keeps_its_session_without_frames_of_its_own_to_the_
     monkeypatch.setattr(ProxiedSession, "_send", Mock())
     async with client(site, site.followers[0], site.followers[0].listen) as meta:
         session = site.leader.server.leader_state.sessions.get(meta.session_id)
-        heard_s = session.heard_s
-        await until(lambda: session.used and session.heard_s > heard_s, "a heartbeat")
+        last_contact_s = session.last_contact_s
+        await until(lambda: session.used and session.last_contact_s > last_contact_s, "a heartbeat")
         monkeypatch.undo()
 
 
@@ -311,11 +311,11 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         await until(lambda: not proxied.must_attach_at_once, "the first renewal")
         await site.transfer_leadership(other)
         session = (await until(lambda: other.server.leader_state, "the new leader")).sessions.get(meta.session_id)
-        session.heard_s = heard_s = session.heard_s - 1
-        await until(lambda: session.heard_s > heard_s, "a heartbeat")
+        session.last_contact_s = last_contact_s = session.last_contact_s - 1
+        await until(lambda: session.last_contact_s > last_contact_s, "a heartbeat")
         assert session.awaited
         await until(lambda: session.is_vouched, "the proxy to vouch")
-        session.heard_s -= 2 * IDLE_S
+        session.last_contact_s -= 2 * IDLE_S
         with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
             other.server.leader_state.sessions._replaceable([session], "at its limit", True)  # noqa: SLF001
 
@@ -326,7 +326,7 @@ async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site)
         state = site.leader.server.leader_state
         session = state.sessions.get(meta.session_id)
         assert session not in state.sessions.unproxied()
-        session.heard_s -= state.sessions.ttl_s
+        session.last_contact_s -= state.sessions.ttl_s
         for link in tuple(state.downlinks.links):
             end = link._end  # noqa: SLF001
             end._close_if_silent()  # noqa: SLF001
@@ -377,8 +377,8 @@ async def test_a_lease_rests_for_only_a_part_of_a_short_time_to_live(site: Site,
     async with client(site, site.leader, placement.LEADER) as meta:
         session = site.leader.server.leader_state.sessions.get(meta.session_id)
         await until(lambda: session.stream.rests, "the first renewal")
-        heard_s = session.heard_s
-        await until(lambda: session.heard_s > heard_s, "the next one")
+        last_contact_s = session.last_contact_s
+        await until(lambda: session.last_contact_s > last_contact_s, "the next one")
 
 
 async def test_a_proxy_vouches_for_a_mount_whose_lease_rests(site: Site, monkeypatch) -> None:

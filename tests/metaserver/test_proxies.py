@@ -39,7 +39,9 @@ class Mount(Peer):
         super().frame(frame)
         self.renewals += frame.renewed
         recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
-        self.owed = pb.ClientFrame(heard=frame.notice, returned=recalled, holds_follow=self.holds_follow and frame.notice > 0)
+        self.owed = pb.ClientFrame(
+            acknowledged=frame.notice, returned=recalled, holds_follow=self.holds_follow and frame.notice > 0
+        )
         if (frame.notice or recalled) and not self.frozen:
             self.thaw()
 
@@ -308,7 +310,7 @@ async def test_a_mount_that_leaves_delays_changes_only_while_its_kernel_may_cach
     stream = session.stream
     await mount.send(pb.ClientFrame(leaves=True))
     await mount.ending()
-    assert stream.lease_ends_s - session.heard_s == pytest.approx(1.0)
+    assert stream.lease_ends_s - session.last_contact_s == pytest.approx(1.0)
 
 
 class Raw:

@@ -61,7 +61,7 @@ async def test_locks_are_the_sources(tmp_path):
         assert (await here.change(set_lock=lock(ino, wait=True))).count == 1
         await there.close()
         async with source.admin_stub():
-            source.server.leader_state.sessions.get(there.attached.session).heard_s -= 1000
+            source.server.leader_state.sessions.get(there.attached.session).last_contact_s -= 1000
         await here.until(lambda: any(note.lock_granted.seq == here.seq for note in here.notes))
 
 

@@ -41,7 +41,7 @@ class Mount(Peer):
         recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
         if frame.notice or recalled:
             assert self._stream is not None
-            self._stream.write(pb.ClientFrame(heard=frame.notice, returned=recalled).SerializeToString())
+            self._stream.write(pb.ClientFrame(acknowledged=frame.notice, returned=recalled).SerializeToString())
 
     @property
     def recalled(self) -> list[int]:
@@ -178,7 +178,7 @@ async def test_a_directory_that_another_mount_uses_before_the_mkdir_is_answered_
         making = asyncio.create_task(one.mine.mkdir(b"new"))
         await until(lambda: len(one.table) == 2)
         found = await third.lookup(b"new")
-        await one.theirs.send(pb.ClientFrame(heard=1000))
+        await one.theirs.send(pb.ClientFrame(acknowledged=1000))
         assert await making == (ino_of(found), False)
         assert not one.mine.recalled
 
@@ -242,7 +242,7 @@ async def test_a_request_that_reaches_the_directory_waits_until_it_is_returned(h
     await held.mine.until(lambda: held.mine.recalled == [held.leased])
     await held.theirs.read(getattr=pb.GetAttr(ino=held.other))  # goes past it
     assert not asking.done()
-    await held.mine.send(pb.ClientFrame(heard=1000, returned=[held.leased]))
+    await held.mine.send(pb.ClientFrame(acknowledged=1000, returned=[held.leased]))
     held.mine.frozen = False
     await asking
     assert not len(held.table)

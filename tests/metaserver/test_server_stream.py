@@ -89,10 +89,10 @@ async def test_an_attach_that_arrives_late_takes_nothing_from_its_client(tmp_pat
         late = meta_pb2.Attach(session=number, secret=secret) if resumes else meta_pb2.Attach(new_secret=secret)
         late.volume, late.protocol, late.process, late.search = "vol", 1, process, search
         stranger, state = harness.stranger(), harness.server.leader_state
-        heard_s = state.sessions.get(number).heard_s = state.sessions.get(number).heard_s - 1
+        last_contact_s = state.sessions.get(number).last_contact_s = state.sessions.get(number).last_contact_s - 1
         await stranger.send(meta_pb2.ClientFrame(attach=late))
         assert (await stranger.ending())[:2] == (End.ABORTED, "replaced")
-        assert state.sessions.get(number).heard_s == heard_s
+        assert state.sessions.get(number).last_contact_s == last_contact_s
         assert not (await peer.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         assert (len(state.sessions), state.tables.open_files.count_of_session(number)) == (1, 1)
 

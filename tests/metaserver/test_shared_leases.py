@@ -33,7 +33,7 @@ class Reader(Peer):
         if frame.renewed:
             self.order.append("renewed")
         if frame.notice and not self.silent:
-            self._stream.write(pb.ClientFrame(heard=frame.notice).SerializeToString())
+            self._stream.write(pb.ClientFrame(acknowledged=frame.notice).SerializeToString())
 
 
 async def reader(harness, **attach) -> Reader:
@@ -95,16 +95,16 @@ async def test_a_change_of_contents_is_answered_at_once_and_awaited_separately(t
     async with serving(tmp_path) as harness:
         author = await harness.peer()
         cut = pb.SetAttr(ino=ino_of(await author.create(b"f")), valid=FATTR_SIZE, size=5)
-        assert not (await author.change(setattr=cut)).unheard
+        assert not (await author.change(setattr=cut)).unacknowledged
         other = await reader(harness)
         other.silent = True
-        assert (await author.change(setattr=cut)).unheard
-        assert (await author.change(setattr=cut, seq=author.seq)).unheard, "also when it is sent again"
-        waiting = asyncio.create_task(author.read(await_heard=pb.AwaitHeard(seq=author.seq)))
+        assert (await author.change(setattr=cut)).unacknowledged
+        assert (await author.change(setattr=cut, seq=author.seq)).unacknowledged, "also when it is sent again"
+        waiting = asyncio.create_task(author.read(await_acknowledged=pb.AwaitAcknowledged(seq=author.seq)))
         for _ in range(2):
             await author.lookup(b"f")
         assert not waiting.done()
-        await other.send(pb.ClientFrame(heard=2))
+        await other.send(pb.ClientFrame(acknowledged=2))
         assert not (await waiting).errno
 
 
@@ -183,7 +183,7 @@ async def test_after_a_failover_a_change_of_contents_still_waits_for_a_mount_tha
         await reader(nodes["n1"])
         nodes.log.lead("n2")
         back = await nodes["n2"].peer(session=author.attached.session, secret=author.attached.secret)
-        await back.send_requests(pb.Request(id=99, await_heard=pb.AwaitHeard(seq=1)))
+        await back.send_requests(pb.Request(id=99, await_acknowledged=pb.AwaitAcknowledged(seq=1)))
         await back.read(confirm=pb.Confirm())
         assert "r99" not in back.order
 

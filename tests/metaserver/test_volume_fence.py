@@ -102,7 +102,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
     "clone_progress": lambda t: [pb.CloneProgress(seq=1)],
     "return_quota": lambda t: [pb.ReturnQuota(pool=1, bytes=1, grants=1)],
     "confirm": lambda t: [pb.Confirm()],
-    "await_heard": lambda t: [pb.AwaitHeard(seq=1)],
+    "await_acknowledged": lambda t: [pb.AwaitAcknowledged(seq=1)],
 }
 
 #: Operations that name only what the session itself was given.

@@ -373,10 +373,10 @@ def test_a_node_that_is_about_to_stop_does_not_become_the_leader() -> None:
     assert any(isinstance(message, PreVote) for _, message in lab.sent)
 
 
-@pytest.mark.parametrize("heard", [("n2", "n3"), ("n4", "n5")])
-def test_6_2_a_majority_that_answers_is_enough(heard: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("answering", [("n2", "n3"), ("n4", "n5")])
+def test_6_2_a_majority_that_answers_is_enough(answering: tuple[str, ...]) -> None:
     lab = leading(1, voters="n1 n2 n3 n4 n5")
-    lab.pass_time(6, lambda: lab.ack(*heard))
+    lab.pass_time(6, lambda: lab.ack(*answering))
     assert lab.node.role == LEADER
 
 

@@ -94,7 +94,7 @@ class Client:
             self._target = self.rng.choice(names) if names else None
         return self.cluster.seats[self._target].process if self._target else None
 
-    def heard(self, error: ReplicationError) -> float:
+    def on_error(self, error: ReplicationError) -> float:
         """Where to ask next; seconds until then."""
         hint = error.hint if isinstance(error, NotLeader) else None
         self._target = hint.split(":")[0] if hint else None
@@ -139,7 +139,7 @@ class _Asking:
         if not isinstance(answer, ReplicationError):
             self._end(answer)
         elif number == self.attempts:
-            self.client.world.after(self.client.heard(answer), lambda: self._again(number))
+            self.client.world.after(self.client.on_error(answer), lambda: self._again(number))
 
     def _again(self, number: int) -> None:
         if number == self.attempts:

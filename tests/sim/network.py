@@ -45,7 +45,7 @@ class Connection:
     up: bool = True
     last_words: str = ""  # of a dead process: what it had sent still arrives
     clear_at: dict[str, float] = field(default_factory=dict)  # by sender: when its last message arrives
-    heard_at: dict[str, float] = field(default_factory=dict)  # by receiver
+    last_contact_at: dict[str, float] = field(default_factory=dict)  # by receiver
 
 
 @dataclass
@@ -139,7 +139,7 @@ class Network:
         receiver = connection.ends[name]
         if not (connection.up or connection.last_words == sender.name) or not receiver.alive or (sender.name, name) in self.cut:
             return
-        connection.heard_at[name] = self.world.now
+        connection.last_contact_at[name] = self.world.now
         receiver.on_message(sender.name, message)
 
     def _arrive_again(self, sender: Process, receiver: Process, message: Message) -> None:

@@ -359,14 +359,14 @@ def _judge_groups(groups: Sequence[ClusterView]) -> Verdict:
 def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
     """For each group, the mirrors that lack it: they have never reported to it, or now report only to other groups."""
 
-    def heard(view: ClusterView) -> set[str]:
+    def reporting(view: ClusterView) -> set[str]:
         return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= MIRROR_LAG_MAX_MS}
 
     led = [view for view in groups if view.leader]
     sites = {one.site: one for view in reversed(led) for one in view.mirrors if not one.announced}
-    alive = {site for view in led for site in heard(view)}
+    alive = {site for view in led for site in reporting(view)}
     for view in led:
-        following = heard(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
+        following = reporting(view) | ({one.site for one in view.mirrors if not one.announced} - alive)
         yield view.group, [_lacks_group(one) for site, one in sorted(sites.items()) if site not in following]
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from keelfs.protos import admin_pb2
 
 CLOSE: Final = 1000  # entries that a learner may lack before its promotion is requested; the leader decides
-UNHEARD_OF_S: Final = 2.0  # how long the answering node may not know a node that was just added
+UNKNOWN_S: Final = 2.0  # how long the answering node may not know a node that was just added
 _POLL_S: Final = 0.2
 _TELL_S: Final = 30.0
 _LATER: Final = (errno.EAGAIN, errno.EBUSY)
@@ -77,7 +77,7 @@ def promote(
     """Make a learner a voter as soon as it has caught up. Raises ClientError, with exit code UNAVAILABLE after `timeout_s`
     without progress."""
     until = clock() + timeout_s
-    heard_of = clock() + UNHEARD_OF_S
+    known_by_s = clock() + UNKNOWN_S
     told, told_s = "", 0.0
     image, least_lag = None, math.inf
     while True:
@@ -85,7 +85,7 @@ def promote(
         member = find(reply, name)
         if member is None:
             # Any node may answer, and one that has just started may not know the new member yet.
-            if clock() < heard_of:
+            if clock() < known_by_s:
                 sleep(_POLL_S)
                 continue
             raise ClientError(f"there is no node {name!r} in the cluster", exit_code=ExitCode.USAGE)

@@ -112,9 +112,9 @@ def of_volumes(group: GroupBackups, mirrors: Sequence[changelog_pb2.KnownMirror]
 
 def _lateness(mirror: changelog_pb2.KnownMirror) -> str:
     if (silent_s := mirror.silent_ms // 1000) > MIRROR_SILENT_MAX_S:
-        return f"has been silent for {'' if mirror.heard else 'at least '}{age_text(silent_s)}"
+        return f"has been silent for {'' if mirror.has_reported else 'at least '}{age_text(silent_s)}"
     if (lag_s := mirror.lag_ms // 1000) > MIRROR_LACKS_MAX_S:
-        return f"{'is' if mirror.heard else 'has not reported to this leader yet, and may be'} {age_text(lag_s)} behind"
+        return f"{'is' if mirror.has_reported else 'has not reported to this leader yet, and may be'} {age_text(lag_s)} behind"
     return ""
 
 

@@ -184,7 +184,7 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
                 *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
                 ("index", reply.index),
                 ("behind", _behind(reply)),
-                ("heard", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
+                ("contact", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
                 ("state", _state(reply)),
                 *(_data(reply) if reply.store else ()),
                 *(
@@ -289,7 +289,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
     else:
         emit_table(
             "",
-            (*found[0][0], "mirror", "at", "has index", "behind", "heard", "deleted data"),
+            (*found[0][0], "mirror", "at", "has index", "behind", "last contact", "deleted data"),
             (
                 (
                     *place.values(),
@@ -297,7 +297,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
                     f"{one.source}\nthrough {one.through}" if one.through else one.source,
                     one.index,
                     f"{one.behind} entries, {one.lag_ms / 1000:.0f} s",
-                    f"{one.silent_ms / 1000:.0f} s ago" if one.heard else "not by this leader",
+                    f"{one.silent_ms / 1000:.0f} s ago" if one.has_reported else "none with this leader",
                     "not kept, behind for too long" if one.lapsed else "kept",
                 )
                 for place, one in found

@@ -47,13 +47,13 @@ class Acknowledger:
             self._report()
 
     def _report(self) -> None:
-        pending, heard = self._pending, 0
+        pending, acknowledged = self._pending, 0
         holds_follow = next(iter(pending)) <= self._holds_until
         while pending and pending[first := next(iter(pending))]:
             del pending[first]
-            heard = first
-        if heard:
-            self._write(pb.ClientFrame(heard=heard, holds_follow=holds_follow).SerializeToString())
+            acknowledged = first
+        if acknowledged:
+            self._write(pb.ClientFrame(acknowledged=acknowledged, holds_follow=holds_follow).SerializeToString())
 
 
 async def _all(waits: list[Awaitable[None]]) -> None:

@@ -133,7 +133,7 @@ class MetaClient:
         self._intercept = intercept
         self._timeouts = timeouts
         self._visibility = Visibility(lambda request: sender.submit(request, False, None))
-        session.on_unheard = self._visibility.unheard
+        session.on_unacknowledged = self._visibility.unacknowledged
         events.attached.subscribe(self._attached)
         events.session_ended.subscribe(self._session_ended)
         self.router = None if router is None else router(self)

@@ -70,8 +70,8 @@ class Session:
     def __init__(self, limits: FrameLimits) -> None:
         self._limits = limits
         self._loop = asyncio.get_running_loop()
-        #: Called with inode and seq for an answer that says `unheard`, before its caller continues.
-        self.on_unheard: Callable[[int, int], None] = lambda ino, seq: None
+        #: Called with inode and seq for an answer that says `unacknowledged`, before its caller continues.
+        self.on_unacknowledged: Callable[[int, int], None] = lambda ino, seq: None
         #: Gets the future of a change that was refused with ECANCELED. True: it is sent again, so the future stays open.
         self.on_cancelled: Callable[[asyncio.Future[pb.Response]], bool] = lambda future: False
         self.round_trips: Durations | None = None
@@ -237,8 +237,8 @@ class Session:
                 self.round_trips.observe(now_s - pending.asked_s)
             if pending.seq:
                 self._settle(pending.seq)
-                if response.unheard:
-                    self.on_unheard(int.from_bytes(response.attr[:8], "little"), pending.seq)
+                if response.unacknowledged:
+                    self.on_unacknowledged(int.from_bytes(response.attr[:8], "little"), pending.seq)
             if pending.opens:
                 self._opened(pending, response)
             future = pending.future

@@ -1,7 +1,7 @@
 """Tracks this mount's changes of file contents until every other mount shows them.
 
 The service answers such a change at once, because the mount holds locks until then that its own acknowledgements may need. If
-other mounts have yet to acknowledge it, the answer says `unheard`, and an AwaitHeard request follows. Like every request, it is
+other mounts have yet to acknowledge it, the answer says `unacknowledged`, and an AwaitAcknowledged request follows. Like every request, it is
 sent again after a lost connection.
 """
 
@@ -21,9 +21,9 @@ class Visibility:
         self._read = read
         self._asked: dict[int, set[asyncio.Future[pb.Response]]] = {}  # by inode
 
-    def unheard(self, ino: int, seq: int) -> None:
+    def unacknowledged(self, ino: int, seq: int) -> None:
         """The change `seq` was answered, but other mounts may still show the old contents."""
-        asked = self._read(pb.Request(await_heard=pb.AwaitHeard(seq=seq)))
+        asked = self._read(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)))
         self._asked.setdefault(ino, set()).add(asked)
         asked.add_done_callback(partial(self._answered, ino))
 

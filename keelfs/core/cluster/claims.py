@@ -1,6 +1,6 @@
 """Claims: which clusters mirror this one, and up to which index each has everything it needs.
 
-    MIRRORED_BY   version u8 | index u64 | time i64 | heard i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
+    MIRRORED_BY   version u8 | index u64 | time i64 | reported i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
 Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
 (delete_leases.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
@@ -59,30 +59,30 @@ def holdings_in(told: Any) -> Holdings:
 
 class MirrorClaim(NamedTuple):
     """`cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The mirror has everything
-    up to `index`, which was written at `now_ns`. This was recorded at `heard_ns`."""
+    up to `index`, which was written at `now_ns`. This was recorded at `reported_ns`."""
 
     cluster: str
     source: str
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     now_ns: int
-    heard_ns: int
+    reported_ns: int
     node: str = ""  # the identity that has reported this
     holdings: Holdings = NOTHING
 
 
 def encode(claim: MirrorClaim) -> bytes:
     text = f"{claim.source}\0{claim.node}\0{json.dumps(claim.holdings)}"
-    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.heard_ns) + text.encode()
+    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.reported_ns) + text.encode()
 
 
 def decode(key: bytes, value: bytes) -> MirrorClaim:
     """Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
         raise CorruptState("the claim of a mirror has an unknown format")
-    _, index, now_ns, heard_ns = _FIXED.unpack_from(value)
+    _, index, now_ns, reported_ns = _FIXED.unpack_from(value)
     try:
         source, node, held = value[_FIXED.size :].decode().split("\0")
-        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, heard_ns, node, _holdings(held))
+        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, reported_ns, node, _holdings(held))
     except (ValueError, TypeError) as error:
         raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
 

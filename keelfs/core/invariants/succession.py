@@ -14,7 +14,7 @@ def check(state: State) -> Iterator[Violation]:
     now_ns = codec.decode_counter(time) if time is not None else 0
     for key, value in state.pairs(keys.MIRRORED_BY):
         claim = claims.decode(key, value)
-        if not claim.now_ns <= claim.heard_ns <= now_ns:
+        if not claim.now_ns <= claim.reported_ns <= now_ns:
             yield Violation(
                 40, f"the mirror {claim.cluster} has what there was at {claim.now_ns}, and the newest entry is of {now_ns}"
             )

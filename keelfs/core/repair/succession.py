@@ -16,7 +16,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     now_ns = codec.decode_counter(time) if time is not None else 0
     for key, value in list(state.pairs(keys.MIRRORED_BY)):
         claim = decode(key, value)
-        if not claim.now_ns <= claim.heard_ns <= now_ns:
+        if not claim.now_ns <= claim.reported_ns <= now_ns:
             planned.delete(key)
             notes.made(f"the progress of mirror {claim.cluster} was reset; the mirror reports it again")
     fence, epoch = succession.fence(planned), succession.epoch(planned)
