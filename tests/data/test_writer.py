@@ -320,7 +320,7 @@ async def test_what_is_cut_off_leaves_no_objects() -> None:
     assert world.path.stats()["dirty_bytes"] == 0
 
 
-async def test_forsaken_data_is_not_committed_even_by_a_flush_under_way() -> None:
+async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
     """Else what a dead session wrote would land under the next one, over what others have written since."""
     world = World()
     file = world.file()
@@ -328,7 +328,7 @@ async def test_forsaken_data_is_not_committed_even_by_a_flush_under_way() -> Non
     file.write(3 * BLOCK, memoryview(b"inline"), False)
     flush = asyncio.ensure_future(file.flush())
     await world.settle()  # its upload waits for a thread
-    file.forsake()
+    file.stop_commits()
     for one in (flush, file.flush()):
         with pytest.raises(FsError, match="EIO"):
             await world.do(one)

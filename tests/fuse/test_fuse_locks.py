@@ -215,7 +215,7 @@ def test_a_mount_that_was_away_for_too_long_has_lost_its_locks_and_writes_nothin
     assert waiter.answer(30) == "ok"
     os.kill(process.pid, signal.SIGCONT)
     holder.tell("write", "f", "mine!!", 0)
-    assert holder.answer(30) in ("EIO", 6), "what is written before the mount knows is forsaken"
+    assert holder.answer(30) in ("EIO", 6), "what is written before the mount knows is discarded"
     wait_for(lambda: holder.do("write", "f", "mine!!", 0) == "EIO", "the descriptor to be fenced")
     assert holder.do("set", "f", "w", 0, 0) == "EIO"
     assert holder.do("set", "f", "w", 0, 0) == "EAGAIN"

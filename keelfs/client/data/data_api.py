@@ -97,7 +97,7 @@ class FileData(Protocol):
     def unsaved(self) -> Iterator[Piece]:
         """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
-    def forsake(self) -> None:
+    def stop_commits(self) -> None:
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
         because others may have used the file since. It stays readable until `close`; every flush fails."""
 

@@ -286,8 +286,8 @@ class StoredFile:
     async def relieve(self, offset: int) -> bool:
         return offset < FILE_SIZE_MAX and await self._hooks.relieve(self.ino, offset // CHUNK_BYTES)
 
-    def forsake(self) -> None:
-        self._writer.forsake()
+    def stop_commits(self) -> None:
+        self._writer.stop_commits()
 
     def discard(self) -> Awaitable[object]:
         return self._writer.discard()

@@ -15,7 +15,7 @@ Rules
    answer was lost, they are left for `keelfs gc`.
  - Data that could not be uploaded or committed stays dirty and readable, and the next flush tries again. So a flush succeeds
    only if everything is durable. Until then, further writes to the file fail with the same error, which limits the amount of
-   dirty data. `abandon` discards it all; `forsake` prevents any further commit.
+   dirty data. `abandon` discards it all; `stop_commits` prevents any further commit.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Writer:
         self._committing = asyncio.Lock()
         self._kill_priv = False
         self._failed = False
-        self._forsaken = False
+        self._commits_stopped = False
         self.has_uploads = False  # ever; the commit of a small file carries its data
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
@@ -184,9 +184,9 @@ class Writer:
         if self.log is not None and not self.dirty:
             self.log.stored(self.log.mark)
 
-    def forsake(self) -> None:
+    def stop_commits(self) -> None:
         """Prevent all further commits; see data_api.py."""
-        self._forsaken = True
+        self._commits_stopped = True
 
     async def abandon(self) -> None:
         """Like `discard`, but also wait until the objects are deleted."""
@@ -366,7 +366,7 @@ class Writer:
             is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
             digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
             slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
-        if self._forsaken:  # checked last, because the session may have ended while we waited for slice numbers
+        if self._commits_stopped:  # checked last, because the session may have ended while we waited for slice numbers
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         dated = self.mtime_ns > self.written_ns

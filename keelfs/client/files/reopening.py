@@ -47,7 +47,7 @@ class Reopening:
             if is_written:
                 conditions[file.ino] = 0 if file in unlocked else file.data.version
             if is_written and (not wakes or file in unlocked or self.aside_files is None):
-                self.forsake(file)
+                self.stop_commits(file)
                 why = "its lock was lost with the session" if wakes else "the session has ended"
                 self._start(file, self._set_aside_and_open(file, why))
             else:
@@ -70,19 +70,19 @@ class Reopening:
         if file is not None:
             file.opens += 1
             self._suspended.add(file)
-            self.forsake(file, fences=True)
+            self.stop_commits(file, fences=True)
         return file
 
     def resume(self, file: OpenFile) -> None:
         """The file was set aside: show the volume's version of it."""
         self._start(file, self._discard_and_open(file))
 
-    def forsake(self, file: OpenFile, *, fences: bool = False) -> None:
+    def stop_commits(self, file: OpenFile, *, fences: bool = False) -> None:
         """Never commit the file's written data: a running flush would overwrite newer writes of other mounts. `fences`: its
         open handles take no more writes either."""
         file.losses += 1
         file.killing = False
-        file.data.forsake()
+        file.data.stop_commits()
         for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
             self._io.fence(fh)
 
@@ -106,7 +106,7 @@ class Reopening:
                     if file.dirty:
                         await self._io.store(file)
                 except FsError as error:  # the condition stays: a refused commit may still wait for the next stream
-                    self.forsake(file, fences=True)
+                    self.stop_commits(file, fences=True)
                     await self._set_aside(file, error.detail or str(error))
                 else:
                     self.aside_files.meta.session.make_unconditional(file.ino)
