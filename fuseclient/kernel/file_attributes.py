@@ -29,7 +29,7 @@ _XFLAGS: Final = {0x08: IMMUTABLE_FL, 0x10: APPEND_FL, 0x20: SYNC_FL, 0x40: NOAT
 
 
 def call(operations: Operations, ino: int, r: Ioctl, caller: Caller) -> Any:
-    """Carry out an ioctl. Returns the inode's flags, or an awaitable."""
+    """Execute an ioctl. Returns the inode's flags, or an awaitable."""
     if r.cmd in _GETFLAGS or r.cmd == _FSGETXATTR:
         return operations.attributes.getflags(ino)
     if r.cmd in _SETFLAGS:

@@ -18,7 +18,7 @@ def _trouble(cluster: Cluster, kind: str, what: str) -> Fault:
 
 
 def store_refuses(cluster: Cluster, leader: str, rng: random.Random) -> Fault:
-    """Half of all requests get an error, and half of those have been carried out."""
+    """Half of all requests get an error, and half of those have been executed."""
     return _trouble(cluster, object_server.ERRORS, "503 Slow Down")
 
 

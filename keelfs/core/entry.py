@@ -570,7 +570,7 @@ class SetVolume(Op):
 
     @property
     def changes_rules(self) -> bool:
-        """Whether this changes what mounts need to know to carry out operations themselves."""
+        """Whether this changes what mounts need to know to execute operations themselves."""
         rules = {"acl", "compression", "data_access", "durability", "encryption", "inline_bytes", "sources"}
         return not rules.isdisjoint(json.loads(self.settings_json))
 
@@ -780,8 +780,8 @@ class RaiseNumbers(Op):
 
 
 class Item(NamedTuple):
-    """An operation and its sender. session 0 is the service itself; seq 0 is not deduplicated. `at_ns`: when the client carried
-    it out under a lease, and answered its caller; 0 = it waits for the result."""
+    """An operation and its sender. session 0 is the service itself; seq 0 is not deduplicated. `at_ns`: when the client
+    executed it under a lease, and answered its caller; 0 = it waits for the result."""
 
     session: int
     seq: int

@@ -81,7 +81,7 @@ class RecordingBuffer(WriteBuffer):
 
 
 def write_all(txn: WriteTxn, writes: Iterable[bytes]) -> None:
-    """Carry out writes that have the form of the chain digest."""
+    """Execute writes that have the form of the chain digest."""
     strings = iter(writes)
     for key, value in zip(strings, strings, strict=True):
         if key == DELETED:

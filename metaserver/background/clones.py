@@ -119,7 +119,7 @@ class Clones:
         self._cleared = asyncio.Event()
 
     def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
-        """Carry out a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
+        """Execute a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
         if self.join(item.session, item.seq, done):
             return
         before = self._under_way.get((item.session, item.seq))

@@ -70,7 +70,7 @@ class Schedules:
         self._rounds = 0
 
     async def run(self) -> None:
-        """Carry out the schedules until cancelled."""
+        """Execute the schedules until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
             await self.round()

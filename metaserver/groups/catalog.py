@@ -66,7 +66,7 @@ class Catalog(abc.ABC):
 
     @abc.abstractmethod
     async def _request(self, op: SetPlace) -> None:
-        """Have the first group carry out a claim or a release. Raises FsError, CallFailed, ReplicationError."""
+        """Have the first group execute a claim or a release. Raises FsError, CallFailed, ReplicationError."""
 
     async def settle(self, name: str) -> bool:
         """Make the catalog agree with this group about a volume: claim its place, or release it if the volume is gone. Returns

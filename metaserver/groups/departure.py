@@ -45,7 +45,7 @@ _WAIT_MAX_S: Final = 2.0
 
 
 class Unanswered(MetaserverError):
-    """The target may or may not have carried out the step."""
+    """The target may or may not have executed the step."""
 
 
 class Answer(NamedTuple):
@@ -222,7 +222,7 @@ class Departure:
             raise FsError(errno.ECANCELED, self._why_abort)
 
     async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
-        """Send a step until the target has carried it out. Raises FsError if it refuses, or after PATIENCE_S."""
+        """Send a step until the target has executed it. Raises FsError if it refuses, or after PATIENCE_S."""
         until_s = time.monotonic() + PATIENCE_S
         while time.monotonic() < until_s:
             self._require_wanted()

@@ -1,4 +1,4 @@
-"""Decides when the leader may carry out a request, given the leases that mounts hold.
+"""Decides when the leader may execute a request, given the leases that mounts hold.
 
 - A request waits until other sessions have returned the directories in its footprint (invariant L1).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).

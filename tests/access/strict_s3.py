@@ -33,7 +33,7 @@ def is_signed(method: str, url: str, headers: dict[str, str], region: str = "us-
 
 
 class StrictBucket(Bucket):
-    """`failures`: the statuses of the next presigned requests, which are carried out all the same. `flaw`: of a bad store."""
+    """`failures`: the statuses of the next presigned requests, which are executed all the same. `flaw`: of a bad store."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -173,11 +173,11 @@ class Cluster:
 
     def source(self, group: Group) -> Source:
         async def log(op: e.Op) -> Result:
-            return self._carry_out(op, lambda: self._log(group, op))
+            return self._execute(op, lambda: self._log(group, op))
 
         async def send(number: int, step: Step) -> Answer:
             self.sent.append((number, step))
-            return Answer(self._carry_out(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
+            return Answer(self._execute(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
 
         def mirrored_ns() -> int | None:
             return self.mirrored_ns
@@ -197,7 +197,7 @@ class Cluster:
             AsyncMock(),
         )
 
-    def _carry_out(self, op: e.Op, effect: Callable[[], Result]) -> Result:
+    def _execute(self, op: e.Op, effect: Callable[[], Result]) -> Result:
         self.count += 1
         assert self.count < 5000, "the move does not end"
         self._go_on()

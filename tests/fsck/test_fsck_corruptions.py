@@ -93,7 +93,7 @@ def test_a_corruption_is_found_and_repaired(scene: Scene, before: dict[str, tupl
         assert dry.counts[f"I{one.number}"], dry.found
         assert dry.exit_code == FsckExitCode.LEFT
         assert dry.planned
-        repaired = fsck(node, repair=True, carry_out=True, objects=False)
+        repaired = fsck(node, repair=True, execute=True, objects=False)
         assert repaired.found == dry.found, "a dry run changes nothing"
         assert repaired.exit_code == FsckExitCode.REPAIRED, repaired
         assert bool(one.lost) <= bool(repaired.losses)
@@ -109,7 +109,7 @@ def test_several_corruptions_at_once_are_repaired(scene: Scene, before: dict[str
     names = random.Random(seed).sample(sorted(ALL), 4)
     edit(scene, *[ALL[name] for name in names])
     with contextlib.closing(StoppedNode(scene.data)) as node:
-        repaired = fsck(node, repair=True, carry_out=True, objects=False)
+        repaired = fsck(node, repair=True, execute=True, objects=False)
         assert repaired.exit_code == FsckExitCode.REPAIRED, (names, repaired.left, repaired)
         after = list(held(scene, node).values())
     lost = {path for name in names for path in ALL[name].lost}

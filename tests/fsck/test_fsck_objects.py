@@ -67,7 +67,7 @@ def test_a_fault_is_found_and_names_the_file(scene: Scene, name: str, index: int
     damage(path_of(scene, index))
     if deep:
         assert fsck(scene, FsckOptions()).exit_code == FsckExitCode.OK, "a listing does not show it"
-    found = fsck(scene, FsckOptions(deep=deep, repair=True, carry_out=True))
+    found = fsck(scene, FsckOptions(deep=deep, repair=True, execute=True))
     assert found.exit_code == FsckExitCode.LEFT
     assert [(one.number, one.paths) for one in found.found] == [(number, ("/e/x/y/deep",))]
     assert path_of(scene, index).name in found.found[0].text
@@ -108,7 +108,7 @@ def test_an_object_that_does_not_match_its_digest_is_found(scene: Scene, tmp_pat
         paths[1].write_bytes(bytes(block.encode(bytes(BLOCK), ids[1])))
         shutil.copytree(scene.objects / "vol", cache_of(scene, tmp_path / "cache") / "vol")  # it repairs nothing
     with mock.patch("keelfs.admin.fsck.references.followed", return_value=()):  # the volume has no such source
-        found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
+        found = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, execute=True))
     assert (found.exit_code, [(one.number, one.paths) for one in found.found]) == (
         FsckExitCode.LEFT,
         [("O6", ("/e/x/y/deep",))],
@@ -164,7 +164,7 @@ def test_a_whole_copy_in_the_cache_is_put_back(scene: Scene, tmp_path: Path) -> 
     flip(path_of(scene, 1), 5)
     options = FsckOptions(deep=True, cache=tmp_path / "cache", repair=True)
     assert fsck(scene, options).planned == 2
-    repaired = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, carry_out=True))
+    repaired = fsck(scene, FsckOptions(deep=True, cache=tmp_path / "cache", repair=True, execute=True))
     assert (repaired.exit_code, repaired.repaired) == (FsckExitCode.REPAIRED, 2)
     assert fsck(scene, FsckOptions(deep=True)).exit_code == FsckExitCode.OK
 
@@ -176,7 +176,7 @@ def test_a_damaged_block_in_the_cache_is_removed(scene: Scene, tmp_path: Path) -
     flip(bad, 100)
     found = fsck(scene, FsckOptions(cache=tmp_path / "cache"))
     assert (found.exit_code, found.counts) == (FsckExitCode.LEFT, {"O4": 1})
-    repaired = fsck(scene, FsckOptions(cache=tmp_path / "cache", repair=True, carry_out=True))
+    repaired = fsck(scene, FsckOptions(cache=tmp_path / "cache", repair=True, execute=True))
     assert (repaired.exit_code, bad.exists()) == (FsckExitCode.REPAIRED, False)
 
 

@@ -103,7 +103,7 @@ def test_a_damaged_volume_is_no_harm_to_the_other(scene: Scene, name: str) -> No
     edit(scene, ALL[name])
     asyncio.run(use(scene))
     with contextlib.closing(StoppedNode(scene.data)) as stopped:
-        repaired = fsck(stopped, repair=True, carry_out=True, objects=False)
+        repaired = fsck(stopped, repair=True, execute=True, objects=False)
         assert repaired.exit_code in (FsckExitCode.OK, FsckExitCode.REPAIRED), repaired
         with stopped.view(silent) as view:
             assert not list(quarantine.all_quarantines(view.txn))

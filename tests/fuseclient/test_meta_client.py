@@ -540,7 +540,7 @@ async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMe
 async def test_which_answers_say_that_nothing_changed(
     service: FakeMeta, client: MetaClient, number: int, certain: bool
 ) -> None:
-    """ESTALE is what a change gets that is sent again after its session's end; it may have been carried out before."""
+    """ESTALE is what a change gets that is sent again after its session's end; it may have been executed before."""
     service.answer = lambda stream, request: pb.Response(id=request.id, errno=number)
     with pytest.raises(FsError) as caught:
         await client.change(pb.Request(unlink=pb.Unlink(parent=1, name=b"f")))

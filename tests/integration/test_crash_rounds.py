@@ -127,7 +127,7 @@ class Rounds:
         self._cluster.server.start()
 
     def _lose_answers(self) -> None:
-        """Most of the time the server carries out a little more than it can tell, and is asked for it again after its restart;
+        """Most of the time the server executes a little more than it can tell, and is asked for it again after its restart;
         sometimes the line is cut in the same way before, and the same server is asked again."""
         if self._rng.random() < 0.7:
             self._proxy.muted = True

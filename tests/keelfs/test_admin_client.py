@@ -174,7 +174,7 @@ def has_connection(address: str) -> bool:
 
 
 def test_a_change_goes_to_the_others_when_the_node_that_led_is_gone() -> None:
-    """gRPC had no connection any more, so it was not carried out there."""
+    """gRPC had no connection any more, so it was not executed there."""
     first, second = Node("a"), Node("b")
     with serving(second):
         with serving(first):
@@ -187,7 +187,7 @@ def test_a_change_goes_to_the_others_when_the_node_that_led_is_gone() -> None:
 
 
 def test_a_change_whose_connection_broke_is_not_made_again() -> None:
-    """Nobody knows whether it was carried out, and certificates have nothing to do with it."""
+    """Nobody knows whether it was executed, and certificates have nothing to do with it."""
     first, second = Node("a"), Node("b")
     with serving(first, second), client(first.address, second.address) as using:
         assert create(using) == "v"
@@ -249,7 +249,7 @@ def test_one_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> Non
     assert one.calls + other.calls < 30
 
 
-def test_what_may_have_been_carried_out_is_not_asked_of_another() -> None:
+def test_what_may_have_been_executed_is_not_asked_of_another() -> None:
     broken, leader = Node("a"), Node("b")
     broken.breaks = (grpc.StatusCode.UNAVAILABLE, "the connection broke")
     with serving(broken, leader), client(broken.address, leader.address) as using:

@@ -138,7 +138,7 @@ def test_a_program_that_sees_a_new_size_reads_the_new_contents(mnt: LiveMount, f
 
 @contextmanager
 def stalled(mnt: LiveMount, operation: str, call: Callable[[], object]) -> Iterator[Future[object]]:
-    """Run `call` in a thread. Its first request for `operation` is carried out at once, but answered after the block."""
+    """Run `call` in a thread. Its first request for `operation` is executed at once, but answered after the block."""
     original, go = getattr(mnt.toy, operation), threading.Event()
 
     async def late(*arguments: object) -> object:

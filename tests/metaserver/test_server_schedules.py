@@ -1,4 +1,4 @@
-"""The leader carries out the schedules of snapshots."""
+"""The leader executes the schedules of snapshots."""
 
 from __future__ import annotations
 

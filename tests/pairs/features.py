@@ -42,7 +42,7 @@ _SNAPSHOTS: Final = ((".", "outer"), ("versioned", "inner"))
 
 
 def leases(place: Place) -> Check:
-    """A mount carries out changes in new directories itself. The other one sees each of them at once."""
+    """A mount executes changes in new directories itself. The other one sees each of them at once."""
     own = place.here / "own"
     (own / "below").mkdir(parents=True)
     (own / "below" / "written").write_bytes(b"under a lease" * 1000)

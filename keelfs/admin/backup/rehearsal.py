@@ -139,7 +139,7 @@ class _Restored:
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         return slices if self._live is None else LiveCluster(self._live, partial(admin)).held_now(slices, progress)
 
-    def carry_out(self, op: Repair) -> None:
+    def execute(self, op: Repair) -> None:
         raise ClientError("a backup cannot be repaired")
 
 

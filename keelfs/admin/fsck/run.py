@@ -53,11 +53,11 @@ class FsckOptions:
     deep: bool = False
     cache: Path | None = None
     repair: bool = False  # plan the repairs
-    carry_out: bool = False  # and make them
+    execute: bool = False  # and make them
     keys: KeySource | None = None  # for `deep`
     processes: Processes = field(default_factory=Processes)
     part: Part = WHOLE  # of the objects, for `deep`
-    saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `carry_out`
+    saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `execute`
 
 
 def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
@@ -68,12 +68,12 @@ def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[
             view.require_whole()
             state = State(view.txn, TemporaryFiles(options.processes))
             found = _look(view, state, options, findings, first=not attempt)
-            if not (options.carry_out and found.changes):
+            if not (options.execute and found.changes):
                 _check_objects(source, state, options, findings, progress)
                 return findings
         try:
             for op in steps(found.changes):
-                source.carry_out(op)
+                source.execute(op)
                 findings.repaired += len(op.changes) + len(op.corrections)
         except MovedOn as moved:
             say(f"the volume changed during the check ({moved}); checking again")
@@ -182,7 +182,7 @@ def _check_volume(
             findings.add(fault.number, fault.text, paths)
             _restore(store, table, fault, directory, options, findings)
         if directory is not None:
-            cached_blocks.check(directory, table.names, options.carry_out, findings)
+            cached_blocks.check(directory, table.names, options.execute, findings)
 
 
 def _digests(state: State, slice_id: int) -> bytes:
@@ -223,7 +223,7 @@ def _restore(
     whole = cached_blocks.whole(cache, table.names, fault.key) if cache is not None and may_help else None
     if whole is not None:
         findings.planned += 1
-        if options.carry_out:
+        if options.execute:
             store.put(fault.key, [whole])
             findings.repaired += 1
             findings.remarks.append(f"object {fault.key} was restored from the disk cache")

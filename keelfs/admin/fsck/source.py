@@ -80,7 +80,7 @@ class Source(Protocol):
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         """The `slices` that some file still refers to."""
 
-    def carry_out(self, op: Repair) -> None:
+    def execute(self, op: Repair) -> None:
         """Apply a repair. Raises MovedOn, ClientError."""
 
 
@@ -130,7 +130,7 @@ class LiveCluster:
             chunks = filter(None, (history.chunk_of(*pair) for pair in pairs))
             return {one.slice for chunk in chunks for one in extents.slices(chunk) if one.slice in slices}
 
-    def carry_out(self, op: Repair) -> None:
+    def execute(self, op: Repair) -> None:
         if not self._compared:
             self._require_equal()
             self._compared = True
@@ -205,7 +205,7 @@ class StoppedNode:
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         return slices
 
-    def carry_out(self, op: Repair) -> None:
+    def execute(self, op: Repair) -> None:
         if self._replicator is None:
             raise ClientError(
                 f"{self._directory} belongs to a node of a cluster, and cannot be repaired alone. Start the cluster, and "

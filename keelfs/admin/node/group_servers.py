@@ -129,7 +129,7 @@ class GroupServers:
         return keeper
 
     def _create(self, count: int) -> None:
-        """Carry out `cluster init --groups`."""
+        """Execute `cluster init --groups`."""
         from keelfs.admin.node import groups
         from keelfs.admin.node.group_keeper import client_of
 

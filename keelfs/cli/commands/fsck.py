@@ -152,7 +152,7 @@ def fsck(
         if as_json:
             emit_json(found.describe())
         else:
-            _show(found, options.volume, options.repair, options.carry_out)
+            _show(found, options.volume, options.repair, options.execute)
         raise typer.Exit(int(found.exit_code))
 
 
@@ -180,7 +180,7 @@ def _part(text: str, deep: bool) -> Part:
     return Part.parse(text) if text else WHOLE
 
 
-def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None:
+def _show(found: Findings, volume: str, repair: bool, executed: bool) -> None:
     def tell(text: str) -> None:
         show(text)
 
@@ -195,7 +195,7 @@ def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None
         if count > (shown := sum(one.number == number for one in found.found)):
             tell(f"{number}: ... and {count - shown} more")
     if found.losses:
-        tell("could not be saved:" if carried_out else "cannot be saved:")
+        tell("could not be saved:" if executed else "cannot be saved:")
         for text in found.losses:
             tell(f"  {text}")
     for text in found.remarks:
@@ -207,14 +207,14 @@ def _show(found: Findings, volume: str, repair: bool, carried_out: bool) -> None
     tell(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
     if found.strays:
         tell(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")
-    tell(_verdict(found, repair, carried_out))
+    tell(_verdict(found, repair, executed))
 
 
-def _verdict(found: Findings, repair: bool, carried_out: bool) -> str:
+def _verdict(found: Findings, repair: bool, executed: bool) -> str:
     errors, left = found.counts.total(), found.left.total()
     if not errors:
         return "not everything could be checked" if found.trouble else "clean"
-    if carried_out:
+    if executed:
         return f"{errors} errors, {found.repaired} changes made, {left} errors left"
     if repair:
         return f"{errors} errors; a repair would make {found.planned} changes. Nothing was changed; add --yes to repair"

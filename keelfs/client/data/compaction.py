@@ -2,7 +2,7 @@
 
 If a chunk has many small extents, readers need an object for each. And as long as any part of an overwritten slice is in use,
 all of its objects are kept. Copying extents into one new slice solves both. A large extent of a slice that is mostly in use
-stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was carried out is not
+stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was executed is not
 planned again.
 
 The rest of a pack that other chunks hold is not waste, and copying an extent out of it frees nothing. Such packs are left to

@@ -1,4 +1,4 @@
-"""Carries out a compaction: copies the extents that compaction.py chooses into one new slice, which then replaces them.
+"""Executes a compaction: copies the extents that compaction.py chooses into one new slice, which then replaces them.
 
 This is safe while the file is in use. The source data is immutable, the new objects are durable before the metadata refers to
 them, and the metadata service refuses the replacement if the chunk has changed. Readers notice nothing, or find an object
@@ -73,7 +73,7 @@ class Compactor:
             if plan is None:
                 return gain
             try:
-                gain = gain.plus(await self._carry_out(ino, chunk, plan, known))
+                gain = gain.plus(await self._execute(ino, chunk, plan, known))
                 tries = 0
             except (Refusal, ObjectMissing) as error:
                 changed = isinstance(error, ObjectMissing) or error.errno == errno.EAGAIN
@@ -92,7 +92,7 @@ class Compactor:
             if plan is None:
                 return False
             try:
-                await self._carry_out(ino, chunk, plan, known, checkable=checkable)
+                await self._execute(ino, chunk, plan, known, checkable=checkable)
             except (Refusal, ObjectMissing) as error:
                 if isinstance(error, Refusal) and error.errno == errno.EPERM and not checkable:
                     checkable = True  # only appends are allowed, so the leader must see that a copy has the same bytes
@@ -126,7 +126,7 @@ class Compactor:
             len(payload), upload, lambda number, digests: self._service.repack(number, digests, sources, chunks)
         )
 
-    async def _carry_out(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap, *, checkable: bool = False) -> Gain:
+    async def _execute(self, ino: int, chunk: int, plan: CompactionPlan, known: ChunkMap, *, checkable: bool = False) -> Gain:
         fewer = await self._new_slice(
             plan.size,
             lambda number: self._copy(ino, chunk, number, plan, known),

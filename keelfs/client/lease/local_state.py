@@ -293,7 +293,7 @@ class LocalState:
     # --- changes ---
 
     def apply(self, op: Op, now_ns: int) -> Result:
-        """Carry out an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
+        """Execute an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
         inode that has lost its last name stays until the caller drops it."""
         self.version += 1
         if type(op) is entry.Rename and op.parent != op.parent2:

@@ -1,4 +1,4 @@
-"""Carries out the requests of `keelfs warmup` (requests.py), and removes the pins of data that files no longer have."""
+"""Executes the requests of `keelfs warmup` (requests.py), and removes the pins of data that files no longer have."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The record of a directory's schedule. The leader carries it out, and removes it after the directory and its snapshots."""
+"""The record of a directory's schedule. The leader executes it, and removes it after the directory and its snapshots."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from tests.cluster import Cluster
 from tests.fsck.live.damage import damage
 from tests.fsck.test_fsck_corruptions import silent
 
-REPAIR = FsckOptions(repair=True, carry_out=True)
+REPAIR = FsckOptions(repair=True, execute=True)
 
 
 def fsck(cluster: Cluster, node: str, options: FsckOptions) -> Findings:
