@@ -162,8 +162,8 @@ class Node:
 
     def _slice(self) -> int:
         while (number := next(self._slices, None)) is None:
-            leased = self.session.do("lease_ids", kind=ops.LEASE_SLICES, count=1 << 16)
-            self._slices = iter(range(leased.first, leased.first + leased.count))
+            allocated = self.session.do("allocate_ids", kind=ops.SLICE_IDS, count=1 << 16)
+            self._slices = iter(range(allocated.first, allocated.first + allocated.count))
         return number
 
     def age(self, snapshots: int, files: int) -> list[bytes]:

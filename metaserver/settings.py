@@ -244,7 +244,7 @@ def with_encoding_of(other_json: str, settings_json: str) -> str:
 
 
 def store_since(settings_json: str) -> int:
-    """The first slice number that was leased after a stored volume had got its present store."""
+    """The first slice number that was allocated after a stored volume had got its present store."""
     return int(json.loads(settings_json).get("store_since", 0))
 
 

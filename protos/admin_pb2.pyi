@@ -2864,7 +2864,7 @@ class SlicesInUsePiece(_message.Message):
     NEXT_SLICE_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
     PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
-    LEASED_FIELD_NUMBER: _builtins.int
+    ALLOCATED_FIELD_NUMBER: _builtins.int
     END_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
     VOLUMES_FIELD_NUMBER: _builtins.int
@@ -2894,7 +2894,7 @@ class SlicesInUsePiece(_message.Message):
         """in the delete queue"""
 
     @_builtins.property
-    def leased(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+    def allocated(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """first and last of ranges of which a session may still commit slices"""
 
     @_builtins.property
@@ -2912,7 +2912,7 @@ class SlicesInUsePiece(_message.Message):
         next_slice: _builtins.int = ...,
         used: _abc.Iterable[_builtins.int] | None = ...,
         pending_deletions: _abc.Iterable[_builtins.int] | None = ...,
-        leased: _abc.Iterable[_builtins.int] | None = ...,
+        allocated: _abc.Iterable[_builtins.int] | None = ...,
         end: _builtins.bool = ...,
         sizes: _abc.Iterable[_builtins.int] | None = ...,
         volumes: _abc.Iterable[_builtins.int] | None = ...,
@@ -2923,7 +2923,7 @@ class SlicesInUsePiece(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "index", b"index", "ino", b"ino", "leased", b"leased", "next_ino", b"next_ino", "next_slice", b"next_slice", "pending_deletions", b"pending_deletions", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "end", b"end", "index", b"index", "ino", b"ino", "next_ino", b"next_ino", "next_slice", b"next_slice", "pending_deletions", b"pending_deletions", "sizes", b"sizes", "source_index", b"source_index", "source_ns", b"source_ns", "used", b"used", "volumes", b"volumes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -417,7 +417,7 @@ class WatchRequest(_message.Message):
     path: _builtins.bytes
     """only below this directory of the volume; empty = all of it"""
     done: _builtins.bool
-    """only what took effect, without housekeeping (leases of numbers, locks, access times, cleaning up)"""
+    """only what took effect, without housekeeping (allocations of numbers, locks, access times, cleaning up)"""
     once: _builtins.bool
     """end at what is applied now, instead of waiting for more"""
     now: _builtins.bool

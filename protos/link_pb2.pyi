@@ -84,7 +84,7 @@ class LinkItem(_message.Message):
 
     @_builtins.property
     def confirm(self) -> Global___Empty:
-        """asks whether this node still leads; renews the link's lease"""
+        """asks whether this node still leads; renews the link lease"""
 
     @_builtins.property
     def share(self) -> Global___Share: ...

@@ -71,9 +71,9 @@ class Inputs:
         self.linked = self.file(self.top, b"linked")
         self.wide = self.directory(self.top, b"wide")
         #: Two chains of directories, from the top down. Each has room for one more level. The first has a quota on each.
-        self.chains = [list(self.numbers(ops.LEASE_INODES, depth - 2)) for _ in range(2)]
+        self.chains = [list(self.numbers(ops.INODE_IDS, depth - 2)) for _ in range(2)]
         self._make_chains()
-        self._make_linking([(self.wide, ino) for ino in self.numbers(ops.LEASE_INODES, links - 2 * (depth - 2) - 11)])
+        self._make_linking([(self.wide, ino) for ino in self.numbers(ops.INODE_IDS, links - 2 * (depth - 2) - 11)])
 
     def close(self) -> None:
         for one in (self.tenant, self.root, self._holder):
@@ -96,7 +96,7 @@ class Inputs:
         return long_name(f"n{next(self._names)}")  # the chains have inode numbers as names
 
     def numbers(self, kind: int, count: int) -> Iterator[int]:
-        first = self.tenant.do("lease_ids", kind=kind, count=count).first
+        first = self.tenant.do("allocate_ids", kind=kind, count=count).first
         return iter(range(first, first + count))
 
     def largest(self, operation: str, fields: Callable[[int], dict[str, Any]], count: int) -> pb.Response:
@@ -166,7 +166,7 @@ class Inputs:
     def shredded(self, parent: int = 0, name: bytes = b"", chunks: int = SHREDDED_CHUNKS) -> int:
         """A file whose chunks have the most extents, and the most slices."""
         ino, each = self.file(self.top, _NEW), model.EXTENTS_MAX // model.CHUNK_SLICES_MAX
-        numbers, asks = self.numbers(ops.LEASE_SLICES, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
+        numbers, asks = self.numbers(ops.SLICE_IDS, chunks * model.CHUNK_SLICES_MAX), list[Ask]()
         for chunk in range(chunks):
             row = [
                 {"chunk": chunk, "pos": (at * each + off) << 12, "slice": number, "size": each, "off": off, "len": 1}
@@ -180,9 +180,7 @@ class Inputs:
     def sparse(self, parent: int = 0, name: bytes = b"", chunks: int = SPARSE_CHUNKS) -> int:
         """A file with one byte in each of very many chunks."""
         ino = self.file(self.top, _NEW)
-        row = [
-            {"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.LEASE_SLICES, chunks))
-        ]
+        row = [{"chunk": at, "slice": one, "size": 1, "len": 1} for at, one in enumerate(self.numbers(ops.SLICE_IDS, chunks))]
         self.tenant.all(("commit_slices", {"ino": ino, "slices": row[at : at + 64]}) for at in range(0, chunks, 64))
         return self._put(ino, parent, name)
 

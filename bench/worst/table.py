@@ -117,7 +117,7 @@ def _junctions(w: Inputs) -> Iterator[None]:
 
 
 def _resolve(w: Inputs) -> Fields:
-    chain = list(w.numbers(ops.LEASE_INODES, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
+    chain = list(w.numbers(ops.INODE_IDS, min(w.depth - 1, wire.PATH_BYTES_MAX // 2)))
     pairs = itertools.pairwise([w.top, *chain])
     w.tenant.all(("mkdir", {"parent": at, "name": b"d", "mode": 0o777, "ino": ino}) for at, ino in pairs)
     return {"from": w.top, "path": b"/".join([b"d"] * len(chain))}
@@ -143,7 +143,7 @@ def _acquire_lease(w: Inputs) -> Iterator[None]:
 def _commit_slices(w: Inputs) -> Iterator[None]:
     def overwriting(ino: int, chunks: int, size: int) -> Callable[[int], Fields]:
         def fields(count: int) -> Fields:
-            numbers = enumerate(w.numbers(ops.LEASE_SLICES, count))
+            numbers = enumerate(w.numbers(ops.SLICE_IDS, count))
             row = [{"chunk": at % chunks, "slice": one, "size": size, "len": size} for at, one in numbers]
             return {"ino": ino, "slices": sorted(row, key=lambda one: one["chunk"])}
 
@@ -159,7 +159,7 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
 def _create_files(w: Inputs) -> Iterator[None]:
     def batch(parent: int, shapes: int) -> Callable[[int], Fields]:
         def fields(count: int) -> Fields:
-            numbers = enumerate(zip(w.numbers(ops.LEASE_INODES, count), w.numbers(ops.LEASE_SLICES, count), strict=True))
+            numbers = enumerate(zip(w.numbers(ops.INODE_IDS, count), w.numbers(ops.SLICE_IDS, count), strict=True))
             same = {"parent": parent, "chmod": 0o640}
             files = [
                 {
@@ -221,7 +221,7 @@ def _compact_chunk(w: Inputs) -> Iterator[None]:
     def fields(count: int) -> Fields:
         part = row[:count]
         places = {"pos": [one.pos for one in part], "len": [one.length for one in part]}
-        return {"ino": ino, "slice": next(w.numbers(ops.LEASE_SLICES, 1)), "digest": compact_chunk.digest(part), **places}
+        return {"ino": ino, "slice": next(w.numbers(ops.SLICE_IDS, 1)), "digest": compact_chunk.digest(part), **places}
 
     row = _extents(w, ino := w.shredded(chunks=1))
     yield
@@ -232,7 +232,7 @@ def _repack(w: Inputs) -> Iterator[None]:
     def fields(count: int) -> Fields:
         copies = [{"slice": one.slice, "len": 1, "to": at} for at, one in enumerate(found[:count])]
         chunks = {"inodes": [ino] * count, "chunks": range(count)}
-        return {"slice": next(w.numbers(ops.LEASE_SLICES, 1)), "size": count, "copies": copies, **chunks}
+        return {"slice": next(w.numbers(ops.SLICE_IDS, 1)), "size": count, "copies": copies, **chunks}
 
     ino = w.sparse(chunks=1024)
     answers = w.tenant.all(("read_slices", {"ino": ino, "first_chunk": at, "chunks": 1}) for at in range(1024))
@@ -300,11 +300,11 @@ def _open_session(w: Inputs) -> Iterator[None]:
     before.drop()
 
 
-def _lease_ids(w: Inputs) -> Iterator[None]:
+def _allocate_ids(w: Inputs) -> Iterator[None]:
     session = w.session()
-    firsts = [one.first for one in session.all([("lease_ids", {"kind": ops.LEASE_SLICES, "count": 1024})] * 256)]
+    firsts = [one.first for one in session.all([("allocate_ids", {"kind": ops.SLICE_IDS, "count": 1024})] * 256)]
     yield
-    session.do("lease_ids", kind=ops.LEASE_SLICES, count=wire.LEASE_MAX // 2, returned=firsts)
+    session.do("allocate_ids", kind=ops.SLICE_IDS, count=wire.ALLOCATION_MAX // 2, returned=firsts)
     session.close()
 
 
@@ -480,7 +480,7 @@ WORST: Final[dict[str, Row]] = {
     "removexattr": _once("removexattr", _removexattr),
     "set_flags": _each("set_flags", lambda _, ino: {"ino": ino, "flags": 0x40, "cred": CRED}),
     **_rows("set_lock get_lock lock_wait cancel_lock", _locks),
-    "lease_ids": _lease_ids,
+    "allocate_ids": _allocate_ids,
     "OpenSession": _open_session,
     "CloseSession": _close_session,
     "Reap": _reap,

@@ -449,7 +449,7 @@ def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
 
 def decode_ranges(value: bytes) -> list[tuple[int, int]]:
     if len(value) % _PAIR.size != 1 or value[0] != VERSION:
-        raise _corrupt("lease", value)
+        raise _corrupt("allocation", value)
     return list(_PAIR.iter_unpack(memoryview(value)[1:]))
 
 
@@ -465,7 +465,7 @@ def without_first(value: bytes, number: int, count: int = 1) -> bytes | None:
 def last_range(value: bytes) -> tuple[int, int]:
     """The last range of `decode_ranges`, without decoding the others. There must be at least one."""
     if len(value) % _PAIR.size != 1 or len(value) == 1 or value[0] != VERSION:
-        raise _corrupt("lease", value)
+        raise _corrupt("allocation", value)
     first, last = _PAIR.unpack_from(value, len(value) - _PAIR.size)
     return first, last
 

@@ -69,8 +69,8 @@ RENAME_EXCHANGE: Final = 2
 RENAME_WHITEOUT: Final = 4
 XATTR_CREATE: Final = 1
 XATTR_REPLACE: Final = 2
-LEASE_INODES: Final = 1
-LEASE_SLICES: Final = 2
+INODE_IDS: Final = 1
+SLICE_IDS: Final = 2
 LOCK_RECORD: Final = 0
 LOCK_FLOCK: Final = 1
 QUOTA_DIRECTORY: Final = 0
@@ -118,7 +118,7 @@ class Create(Op):
     umask: int
     exclusive: bool
     cred: Cred
-    ino: int = 0  # 0 = take it from the counter; otherwise from a range leased to the session
+    ino: int = 0  # 0 = take it from the counter; otherwise from a range allocated to the session
 
 
 @operation("mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
@@ -267,7 +267,7 @@ class NewFile(NamedTuple):
     gid: int | None
     chmod: int | None
     name: bytes
-    ino: Ino  # from a range leased to the session
+    ino: Ino  # from a range allocated to the session
     at_ns: int
     atime_ns: int
     mtime_ns: int
@@ -317,13 +317,13 @@ class RemoveXattr(Op):
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@operation("lease_ids", "ops.lease_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
+@operation("allocate_ids", "ops.allocate_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
-class LeaseIds(Op):
-    """Lease new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
+class AllocateIds(Op):
+    """Allocate new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
     committed."""
 
-    kind: int  # LEASE_INODES or LEASE_SLICES
+    kind: int  # INODE_IDS or SLICE_IDS
     count: int
     returned: tuple[int, ...] = ()
 

@@ -38,7 +38,7 @@ DIGESTS: Final = b"h"
 SESSION: Final = b"S"
 SESSION_ACKED: Final = b"A"
 RESULT: Final = b"R"
-LEASE: Final = b"G"
+INODE_ALLOCATION: Final = b"G"
 VOLUME: Final = b"V"
 VOLUME_NAME: Final = b"W"
 LEDGER: Final = b"U"
@@ -54,7 +54,7 @@ TREE: Final = b"T"
 OWNER: Final = b"u"
 LIMITED: Final = b"q"
 LOAD: Final = b"l"
-SLICE_LEASE: Final = b"s"
+SLICE_ALLOCATION: Final = b"s"
 SLICE_USES: Final = b"b"
 TRASH: Final = b"t"
 CLONE: Final = b"c"
@@ -101,7 +101,7 @@ TABLE: Final = (
         "acked seq u64, volume u32, dormant u32, last seq of its journal u64, its last version that was not late u64",
     ),
     Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
-    Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),
+    Kind(INODE_ALLOCATION, "inode numbers allocated to a session", "session u64", "pairs of first and last, u64 each"),
     Kind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),
     Kind(VOLUME_NAME, "volume by name", "name", "volume u32"),
     Kind(
@@ -127,7 +127,9 @@ TABLE: Final = (
     Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
     Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
     Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
-    Kind(SLICE_LEASE, "slice numbers leased to a session", "session u64", "pairs of first and last, u64 each, ascending"),
+    Kind(
+        SLICE_ALLOCATION, "slice numbers allocated to a session", "session u64", "pairs of first and last, u64 each, ascending"
+    ),
     Kind(SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"),
     Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
     Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
@@ -233,8 +235,8 @@ session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)
 results: Final = partial(_ONE, RESULT)
-lease: Final = partial(_ONE, LEASE)
-slice_lease: Final = partial(_ONE, SLICE_LEASE)
+inode_allocation: Final = partial(_ONE, INODE_ALLOCATION)
+slice_allocation: Final = partial(_ONE, SLICE_ALLOCATION)
 slice_uses: Final = partial(_ONE, SLICE_USES)
 volume: Final = partial(_VOLUME, VOLUME)
 ledger: Final = partial(_VOLUME, LEDGER)

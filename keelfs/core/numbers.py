@@ -19,7 +19,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 GROUPS_MAX: Final = 64
 
-#: The numbers in a stripe. That is the most that one lease, clone or load can take, because it needs them in a row.
+#: The numbers in a stripe. That is the most that one allocation, clone or load can take, because it needs them in a row.
 STRIPES: Final = {keys.NEXT_INO: 1 << 30, keys.NEXT_SLICE: 1 << 20}
 
 

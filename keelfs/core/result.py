@@ -23,7 +23,7 @@ class Result(NamedTuple):
     parent2   rename: the target directory, if it is another one
     other     rename: the inode that was replaced or exchanged, after the operation
     existed   create: the file already existed
-    first, count   lease: the numbers first .. first + count - 1; elsewhere as documented by the operation
+    first, count   allocate_ids: the numbers first .. first + count - 1; elsewhere as documented by the operation
     arrivals  entries of the trash or of `.snapshots` that came or went: tells the leader which mounts to inform; not stored
     survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it

@@ -1,4 +1,4 @@
-"""Closes a session in bounded steps: first its locks, then its results, then its leases and its record.
+"""Closes a session in bounded steps: first its locks, then its results, then its allocations and its record.
 
 close_session (ops/session.py), destroy_volume and a fork of the state all close sessions.
 """
@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.data import slice_leases
+from keelfs.core.data import slice_allocations
 from keelfs.core.entry import Granted
 from keelfs.core.lock import lock_table
 from keelfs.core.model import CLOSING
@@ -49,8 +49,8 @@ def forget(txn: WriteTxn, number: int, limit: int | None = None, after: int = 0)
     for key in found:
         txn.delete(key)
     if len(found) != limit:
-        txn.delete(keys.lease(number))
-        slice_leases.drop_session(txn, number)
+        txn.delete(keys.inode_allocation(number))
+        slice_allocations.drop_session(txn, number)
         txn.delete(keys.session_acked(number))
         txn.delete(keys.session(number))
     return [int.from_bytes(key[9:17]) for key in found]

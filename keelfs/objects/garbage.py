@@ -2,7 +2,7 @@
 
 An object is garbage if, by its name, it belongs to a slice whose number was issued to a client, and this slice is in no file,
 is not queued for deletion, and cannot be committed by any open session. This state is final: slice numbers are issued only
-once, only the session that leased a number can add its slice to a file, and only files that have the slice can share it. So it
+once, only the session to which a number was allocated can add its slice to a file, and only files that have the slice can share it. So it
 does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full argument.
 
 When in doubt, nothing is removed. The listing is read completely before the first removal, and any error ends the collection.
@@ -82,21 +82,25 @@ class Needed(NamedTuple):
 
     used: SliceSet
     pending_deletions: SliceSet
-    leased: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
+    allocated: Sequence[tuple[int, int]]  # first and last, ascending, no two overlap
     next_slice: int  # numbers from here on were not issued yet
     origin: int = 0  # `kind` is asked about the objects of this adopted origin, to which nobody adds any more
     kept_below: int = 0  # see `is_kept`
 
     def joined(self, other: Needed) -> Needed:
         """What either of two Raft groups needs."""
-        leased: list[tuple[int, int]] = []
-        for first, last in sorted([*self.leased, *other.leased]):
-            if leased and first <= leased[-1][1]:
-                first, last = leased[-1][0], max(last, leased.pop()[1])
-            leased.append((first, last))
+        allocated: list[tuple[int, int]] = []
+        for first, last in sorted([*self.allocated, *other.allocated]):
+            if allocated and first <= allocated[-1][1]:
+                first, last = allocated[-1][0], max(last, allocated.pop()[1])
+            allocated.append((first, last))
         next_slice, kept_below = max(self.next_slice, other.next_slice), max(self.kept_below, other.kept_below)
         return Needed(
-            self.used | other.used, self.pending_deletions | other.pending_deletions, leased, next_slice, kept_below=kept_below
+            self.used | other.used,
+            self.pending_deletions | other.pending_deletions,
+            allocated,
+            next_slice,
+            kept_below=kept_below,
         )
 
     def kind(self, slice_id: int) -> Kind:
@@ -105,8 +109,8 @@ class Needed(NamedTuple):
             return Kind.LIVE
         if slice_id in self.pending_deletions:
             return Kind.QUEUED
-        at = bisect_left(self.leased, slice_id, key=itemgetter(1))
-        if at < len(self.leased) and self.leased[at][0] <= slice_id:
+        at = bisect_left(self.allocated, slice_id, key=itemgetter(1))
+        if at < len(self.allocated) and self.allocated[at][0] <= slice_id:
             return Kind.WRITING
         return Kind.LEAKED if self.origin or 0 < slice_id < self.next_slice else Kind.UNKNOWN
 

@@ -57,7 +57,7 @@ class VolumeSettings:
     compression: Compression | None = None  # of new objects; None if the volume never had any
     encryption: Encryption | None = None
     sources: tuple[str, ...] = ()  # URLs of the prefixes whose objects may be read in place
-    store_since: int = 0  # lower slice numbers were leased before the last move to another store
+    store_since: int = 0  # lower slice numbers were allocated before the last move to another store
 
     def objects(self, volume: str) -> ObjectNames:
         """The names of the volume's objects. `volume`: its name."""

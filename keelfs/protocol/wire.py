@@ -51,7 +51,7 @@ FINISHED_MAX: Final = 1024
 READS_MAX: Final = 1024
 PLACES_MAX: Final = 4096
 READDIR_DEFAULT: Final = 1024
-LEASE_MAX: Final = 1 << 20
+ALLOCATION_MAX: Final = 1 << 20
 RETURNED_MAX: Final = 1024
 GROUPS_MAX: Final = 65536
 DIGEST_BYTES: Final = 32
@@ -198,9 +198,9 @@ def _check_xattr_name(m: _Named) -> None:
         raise FsError(errno.ERANGE, f"an xattr name of {len(m.name)} bytes; the limit is {XATTR_NAME_MAX}")
 
 
-def _check_lease(m: meta_pb2.LeaseIds) -> None:
-    if not 1 <= m.count <= LEASE_MAX:
-        raise FsError(errno.EINVAL, f"a lease holds 1..{LEASE_MAX} numbers")
+def _check_allocation(m: meta_pb2.AllocateIds) -> None:
+    if not 1 <= m.count <= ALLOCATION_MAX:
+        raise FsError(errno.EINVAL, f"an allocation holds 1..{ALLOCATION_MAX} numbers")
     if len(m.returned) > RETURNED_MAX:
         raise FsError(errno.E2BIG, f"more than {RETURNED_MAX} ranges are returned")
 
@@ -352,7 +352,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
     "create_files": (_check_files, _create_files),
     "setxattr": (_check_setxattr, None),
     "removexattr": (_check_xattr_name, None),
-    "lease_ids": (_check_lease, None),
+    "allocate_ids": (_check_allocation, None),
     "finish_deletes": (_check_finish, None),
     "note_reads": (_check_reads, None),
     "compact_chunk": (_check_compact, _compact_chunk),

@@ -95,7 +95,7 @@ class Guard:
         session can create it: the request that does so may be on its way. Raises FsError."""
         inode = footprint.find(self.txn, ino)
         if inode is None:
-            if inode_creation.is_leased(self.txn, self.session, ino):
+            if inode_creation.is_allocated(self.txn, self.session, ino):
                 return None
             raise gone(ino)
         if not self.sees(inode):

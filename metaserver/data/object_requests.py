@@ -1,7 +1,7 @@
 """Answers the requests with which a mount reaches objects without keys.
 
 Rules
- - A request names a byte of a file, or a slice that is leased to the session. The server derives the object's name.
+ - A request names a byte of a file, or a slice that is allocated to the session. The server derives the object's name.
  - A confined session gets no URL for a block with bytes that it may not read (readable.py). The server reads its part for it.
  - A request may wait for keys or for the store, so each has a task. A session has at most REQUESTS_MAX of them.
  - The threads of a store serve their queue in order. So an identity and its tokens get only RUNNING_MAX places in it.
@@ -21,7 +21,7 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.context import gone
-from keelfs.core.data import extents, slice_leases, slices
+from keelfs.core.data import extents, slice_allocations, slices
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import CorruptState, FsError
@@ -121,8 +121,8 @@ class ObjectRequests:
         return pb.Response(urls=[await self.objects(stream.volume).probe(writing=m.writing, relaying=relaying)])
 
     async def slice_urls(self, stream: Stream, m: pb.SliceUrls) -> pb.Response:
-        if slice_leases.range_of(slice_leases.of_session(self._txn, stream.session), m.slice) is None:
-            raise FsError(errno.ESTALE, f"slice {m.slice} is not leased to the session")
+        if slice_allocations.range_of(slice_allocations.of_session(self._txn, stream.session), m.slice) is None:
+            raise FsError(errno.ESTALE, f"slice {m.slice} is not allocated to the session")
         block_bytes = self._block_bytes(stream)
         # A URL is for one length, and compressed blocks differ in length.
         is_compressed = "compression" in settings.encodings_in(reads.volume(self._txn, stream.volume).settings_json)
@@ -173,7 +173,7 @@ class ObjectRequests:
         change = pb.CompactChunk(ino=m.ino, chunk=m.chunk, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
         op = wire.accept(pb.Request(compact_chunk=change), "compact_chunk")
         assert isinstance(op, CompactChunk)
-        slice_leases.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
+        slice_allocations.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
         chunk = slices.chunk_at(self._txn, inode, m.chunk)
         compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # before any use of the store
         volume = reads.volume(self._txn, stream.volume)
@@ -181,7 +181,7 @@ class ObjectRequests:
         if not is_checkable(m.slice):
             raise FsError(errno.EPERM, f"slice {m.slice} has no number for a checked copy")
         if m.slice < settings.store_since(volume.settings_json):
-            raise FsError(errno.EAGAIN, f"slice {m.slice} was leased before the volume moved to another store; copy again")
+            raise FsError(errno.EAGAIN, f"slice {m.slice} was allocated before the volume moved to another store; copy again")
         objects, lane = self._objects_of(volume), stream.lane
         check = CopyCheck(self._txn, objects, self._block_bytes(stream), lane.share, lane.token)
         await check.require_same(chunk, op)
@@ -190,7 +190,7 @@ class ObjectRequests:
     def _is_unused(self, stream: Stream, number: int) -> bool:
         """A mount may read its own slice before it has the answer to the commit, so a used slice is no error."""
         try:
-            slice_leases.prepare(self._txn, stream.session, [Use(number)])
+            slice_allocations.prepare(self._txn, stream.session, [Use(number)])
         except FsError:
             return False
         return True

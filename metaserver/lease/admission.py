@@ -255,7 +255,7 @@ class Admission:
         a chown races with another change of the inode."""
         if kind in _COPYING_TREES:
             return True
-        if not request.after and any(inode_creation.is_leased(self._txn, session, ino) for ino in named):
+        if not request.after and any(inode_creation.is_allocated(self._txn, session, ino) for ino in named):
             return True
         rivals = self._named if is_chown else self._assigned
         return kind not in footprint.NEUTRAL and not rivals.keys().isdisjoint(named)
@@ -324,7 +324,7 @@ class Admission:
         """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
         inode = footprint.find(self._txn, ino)
         if inode is None:
-            return inode_creation.is_leased(self._txn, stream.session, ino)
+            return inode_creation.is_allocated(self._txn, stream.session, ino)
         return inode.volume == stream.volume if stream.guard is None else stream.guard.sees(inode)
 
     # --- changes in progress ---

@@ -133,5 +133,5 @@ _ESTIMATES: Final[dict[type, Callable[[EntryWork, Any], int]]] = {
     ops.SetXattr: lambda _, op: 1 + len(op.value) // 4096 + (len(op.value) // 128 if op.name in NAMES else 0),
     ops.NoteReads: lambda _, op: len(op.inodes) // 2,
     ops.FinishDeletes: lambda _, op: len(op.slices),
-    ops.LeaseIds: lambda _, op: 8 + op.count // 4096 + 8 * len(op.returned),
+    ops.AllocateIds: lambda _, op: 8 + op.count // 4096 + 8 * len(op.returned),
 }

@@ -24,7 +24,7 @@ EXTRA: Final[dict[type, Callable[[Any], int]]] = {
     ops.Repack: lambda op: 32 + len(op.chunks) + len(op.copies) // 8,
     ops.CopyRange: lambda op: min(op.length >> 16, 32),
     ops.Fallocate: lambda op: min(op.length >> 20, 32),
-    ops.LeaseIds: lambda op: 4 + len(op.returned) // 16,
+    ops.AllocateIds: lambda op: 4 + len(op.returned) // 16,
     ops.CreateSnapshot: lambda op: 8 + op.path.count(b"/") // 8,
     ops.DeleteSnapshot: lambda _: 8,
     ops.HoldSnapshot: lambda _: 2,

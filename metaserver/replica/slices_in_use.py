@@ -47,7 +47,7 @@ def pieces(
     view: ReadTxn, index: int, *, copies: bool = False, owners: Iterable[Pair] | None = None
 ) -> Iterator[admin_pb2.SlicesInUsePiece]:
     """All pieces of the list; the last one has `end` set. With `copies`, they include sizes, and the volumes of the slices that
-    a mirror's store should have. `owners`: the pairs of OWNERS, if reading them moves `view` on. The leases and the delete
+    a mirror's store should have. `owners`: the pairs of OWNERS, if reading them moves `view` on. The allocations and the delete
     queue are read after them, so that all are of its last state. Raises CorruptState, StoreError."""
     following, next_ino = (counter(view, key) for key in (keys.NEXT_SLICE, keys.NEXT_INO))
     begin = partial(admin_pb2.SlicesInUsePiece, index=index, next_slice=following, next_ino=next_ino)
@@ -74,8 +74,8 @@ def pieces(
             piece.ino = keys.number_at(key)
             yield piece
             piece, items = begin(), 0
-    for _, value in view.scan(keys.SLICE_LEASE):
-        piece.leased.extend(number for range_ in codec.decode_ranges(value) for number in range_)
+    for _, value in view.scan(keys.SLICE_ALLOCATION):
+        piece.allocated.extend(number for range_ in codec.decode_ranges(value) for number in range_)
     for key, _ in view.scan(keys.DELETE_QUEUE):
         piece.pending_deletions.append(keys.number_at(key))
         if len(piece.pending_deletions) >= PIECE_ITEMS:

@@ -274,7 +274,7 @@ class Writes:
         if refusal is not None and not self.is_again(item.session, item.seq):
             done(refusal)
             return
-        if type(item.op) is ops.LeaseIds and item.op.kind == ops.LEASE_SLICES:
+        if type(item.op) is ops.AllocateIds and item.op.kind == ops.SLICE_IDS:
             self._restart.skip(lambda skip, answered: self.submit(skip, None, answered, volume))
         self._queue.append(_Waiting(item, request, done, volume))
         self._schedule()

@@ -17,11 +17,11 @@ from keelfs.core import machine
 from keelfs.core.declaration import Does
 from keelfs.core.entry import (
     ROOT,
+    AllocateIds,
     Clone,
     CommitSlices,
     CreateFiles,
     Item,
-    LeaseIds,
     MkDir,
     Op,
     Result,
@@ -197,7 +197,7 @@ class LoggedChanges:
             refusal = too_many_open() if self.queries.open_files.is_full(item.session, leased=item.at_ns != 0) else None
         elif type(op) is SetLock and op.type != F_UNLCK:
             refusal = too_many_locks() if self.locks.is_full(item.session) else None
-        elif type(op) is LeaseIds:
+        elif type(op) is AllocateIds:
             refusal = stream.budget.take_numbers(op.count)
         elif type(op) in _ADD_SLICES and not item.at_ns:
             slices = len(op.slices) if type(op) is CommitSlices else len(op.files) if type(op) is CreateFiles else 1
@@ -262,7 +262,7 @@ class LoggedChanges:
             self.acknowledgements.answer(item.session, item.seq, acknowledged)
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
-        if stream.ending is not None and type(item.op) is LeaseIds:
+        if stream.ending is not None and type(item.op) is AllocateIds:
             return  # the numbers may need a new data key, so the client must attach and ask again
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
             stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))

@@ -39,7 +39,9 @@ async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, clai
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None:
-                if inode_creation.is_leased(txn, session.id, ino):  # it is still in the journal, and CreateFiles opens nothing
+                if inode_creation.is_allocated(
+                    txn, session.id, ino
+                ):  # it is still in the journal, and CreateFiles opens nothing
                     found.add(ino)
             elif inode.volume == session.volume and (claims is None or await claims.is_valid(inode)):
                 found.add(ino)

@@ -57,10 +57,10 @@ class Budget:
         return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
 
     def take_numbers(self, count: int) -> FsError | None:
-        """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
+        """Count allocated inode or slice numbers. Above the rate, returns the refusal instead."""
         now_s = self.share.clock()
         if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
-            return FsError(errno.EAGAIN, "this identity or token leases too many numbers a second; try again later")
+            return FsError(errno.EAGAIN, "this identity or token allocates too many numbers a second; try again later")
         for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
             one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
         return None

@@ -41,7 +41,7 @@ async def sample(peer: Peer, name: bytes, parent: int = 0) -> Sample:
     """It belongs to root, and every user may read and write it."""
     top = await mkdir(peer, name, parent)
     file = ino_of(await peer.change(mknod=pb.MkNod(parent=top, name=b"file", mode=0o100666)))
-    number = (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+    number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
     ino_of(await peer.change(commit_slices=write(file, number, SECRET)))
     ino_of(await peer.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=SECRET)))
     link = ino_of(await peer.change(symlink=pb.SymLink(parent=top, name=b"link", target=SECRET)))
@@ -135,7 +135,7 @@ def other_requests(there: Sample) -> dict[str, Any]:
         "ask for a clone": pb.CloneProgress(seq=1),
         "list the trash": pb.ListRemoved(),
         "return quota": pb.ReturnQuota(pool=1),
-        "lease numbers": pb.LeaseIds(kind=1, count=1),
+        "allocate numbers": pb.AllocateIds(kind=1, count=1),
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),
         "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),

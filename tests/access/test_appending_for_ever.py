@@ -69,7 +69,7 @@ class Log:
 
     async def number(self) -> int:
         """For a checked copy."""
-        first = (await self.eve.change(lease_ids=pb.LeaseIds(kind=2, count=4096))).first
+        first = (await self.eve.change(allocate_ids=pb.AllocateIds(kind=2, count=4096))).first
         return next(filter(is_checkable, range(first, first + 4096)))
 
     async def copy(self, data: bytes, number: int = 0) -> pb.CompactChunk:

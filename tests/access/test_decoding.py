@@ -176,7 +176,7 @@ def test_the_largest_legal_messages_pass() -> None:
         "commit_slices": full(pb.CommitSlices, slices=[piece] * wire.SLICES_MAX),
         "compact_chunk": full(pb.CompactChunk, pos=places, len=places),
         "repack": full(pb.Repack, copies=copies, inodes=many[: repack.CHUNKS_MAX], chunks=places[: repack.CHUNKS_MAX]),
-        "lease_ids": full(pb.LeaseIds, returned=many[: wire.RETURNED_MAX]),
+        "allocate_ids": full(pb.AllocateIds, returned=many[: wire.RETURNED_MAX]),
     }
     requests = [full(pb.Request, found=many, **{kind: one}) for kind, one in operations.items()]
     for message in (

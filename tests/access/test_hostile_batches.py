@@ -25,7 +25,7 @@ street = test_neighbours.street
 
 async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.CreateFiles:
     """Sound files of `size` bytes in her directory. `last` replaces fields of the last one."""
-    ino, number = [(await eve.ask(pb.LeaseIds(kind=kind, count=count))).first for kind in (ops.LEASE_INODES, ops.LEASE_SLICES)]
+    ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=count))).first for kind in (ops.INODE_IDS, ops.SLICE_IDS)]
     files: list[dict[str, Any]] = [
         {"parent": eve.attached.root, "name": b"%d" % (ino + at), "ino": ino + at, "mode": 0o644} for at in range(count)
     ]
@@ -48,7 +48,7 @@ async def test_one_bad_file_refuses_the_batch(street: Street, way: str) -> None:
     await lease(eve)
     if way == "late":
         make_late(street)
-    their_ino, their_slice = [(await admin.change(lease_ids=pb.LeaseIds(kind=kind, count=1))).first for kind in (1, 2)]
+    their_ino, their_slice = [(await admin.change(allocate_ids=pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
     used_slice = reads.read_slices(store, street.other.file, 0, 1).chunks[0][0].slice
     bad: list[tuple[dict[str, Any], int]] = [
         *[({"parent": outside}, errno.ENOENT) for outside in (street.other.top, admin.root)],
@@ -112,7 +112,7 @@ async def test_empty_files_cannot_take_the_inodes_of_another(street: Street, mon
         batches = batches[-1:]
     for one in batches:
         assert (await journal(eve, one)).errno in (0, errno.ENOSPC)
-    assert not (await eve.ask(pb.LeaseIds(kind=ops.LEASE_INODES, count=1))).errno  # it follows her batches in the log
+    assert not (await eve.ask(pb.AllocateIds(kind=ops.INODE_IDS, count=1))).errno  # it follows her batches in the log
     used = reads.statfs(street.site.server.store, volume).usage.inodes
     assert 30 < used <= limit - headroom.WINDOW_CHANGES * CHANGE_INODES
 

@@ -257,9 +257,9 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
 async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", 1)
     first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
-    lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
-    assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
-    await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, lease_ids=lease))
+    allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
+    assert [(await one.change(allocate_ids=allocation)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
+    await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, allocate_ids=allocation))
     assert (await first.ending())[2] == UNACKNOWLEDGED.detail
 
 
@@ -270,7 +270,7 @@ async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> No
     ino = ino_of(await confined.create(b"f"))
     await confined.ask([pb.Request(getattr=pb.GetAttr(ino=ino))], released=[ino])
     await plain.change(rename=pb.Rename(parent=confined.root, name=b"f", parent2=plain.root, name2=b"f"))
-    await plain.change(lease_ids=pb.LeaseIds(kind=2, count=1))
+    await plain.change(allocate_ids=pb.AllocateIds(kind=2, count=1))
     await plain.change(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o666))
     await other.lookup(b"f")
     other.notes.clear()

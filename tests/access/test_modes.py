@@ -31,7 +31,7 @@ APPENDS = {
         "touch",
     ),
     *("link from there", "link to there", "clone a file from there", "clone a tree from there", "clone to there"),
-    *("append", "write at the end", "lease numbers", "note reads", "get URLs to upload", "report the store's owner"),
+    *("append", "write at the end", "allocate numbers", "note reads", "get URLs to upload", "report the store's owner"),
     "check a copy",
 }
 OVERWRITES = {
@@ -54,7 +54,7 @@ async def outcomes(site: Site, admin: Peer, client: Intruder, home: int) -> dict
     for what in EVERY:
         if changed:
             there, own = [await sample(admin, b"%d" % admin.seq, home) for _ in range(2)]
-            number = (await client.ask(pb.LeaseIds(kind=2, count=1))).first
+            number = (await client.ask(pb.AllocateIds(kind=2, count=1))).first
             requests, before = requests_about(there, own, number) | other_requests(there), state(site)
         answer = await client.ask(requests[what])
         changed = state(site) != before
@@ -98,7 +98,10 @@ async def test_two_writes_at_the_same_end_do_not_overwrite_each_other(tmp_path: 
     async with secured(tmp_path) as site:
         await site.admin.make_volume()
         client = await site.mounted("eve", mode=Mode.APPEND_ONLY)
-        file, number = ino_of(await client.create(b"f")), (await client.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
+        file, number = (
+            ino_of(await client.create(b"f")),
+            (await client.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first,
+        )
         both = await client.ask([pb.Request(seq=10 + at, commit_slices=write(file, number + at, b"abc")) for at in range(2)])
         assert [one.errno for one in both] == [0, errno.EPERM]
 

@@ -89,7 +89,7 @@ async def test_a_journal_cannot_take_the_quota_of_another(street: Street, step: 
 async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
     own = street.own
     await street.limit(own.top, 1000 * MIB)
-    first = (await street.hostile.ask(pb.LeaseIds(kind=ops.LEASE_SLICES, count=40))).first
+    first = (await street.hostile.ask(pb.AllocateIds(kind=ops.SLICE_IDS, count=40))).first
 
     def write(number: int, size: int) -> pb.CommitSlices:
         row = [pb.NewSlice(chunk=at, slice=first + 10 * number + at, size=size, len=size) for at in range(10)]
@@ -198,7 +198,7 @@ async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
 async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
     steady_ns = machine.last_time(store)
-    number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
     ino_of(await eve.ask(pb.CommitSlices(ino=street.own.file, slices=[pb.NewSlice(slice=number, size=9, len=9)])))
     await lease(eve)
     for change in (

@@ -73,7 +73,7 @@ def send(method: str, url: str, body: bytes | None = None, headers: dict[str, st
 
 
 async def new_slice(peer: Peer) -> int:
-    return (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+    return (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
 
 
 class Scene:
@@ -159,7 +159,7 @@ async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> Non
         await scene.file(scene.home, 0o600),
     )
     mine, theirs, hidden = [await scene.pack({ino: b"data"}) for ino in (own, outside, private)]
-    unused, leased = await new_slice(scene.admin), await new_slice(scene.eve)
+    unused, allocated = await new_slice(scene.admin), await new_slice(scene.eve)
     await scene.site.admin.make_volume("other", store=scene.store.url, data_access="presigned")
     stranger, reader = await scene.site.admin.peer(volume="other"), await scene.site.mounted("bob", mode=Mode.READ_ONLY)
     for peer, fields, code in (
@@ -178,16 +178,16 @@ async def test_a_client_gets_no_url_for_what_is_not_its_own(scene: Scene) -> Non
     for peer, fields, code in (
         (scene.eve, {"slice": unused}, errno.ESTALE),
         (scene.eve, {"slice": 2**64 - 1}, errno.ESTALE),
-        (stranger, {"slice": leased}, errno.ESTALE),
-        (reader, {"slice": leased}, errno.EROFS),
-        (scene.eve, {"slice": leased, "size": BLOCK + 1}, errno.EINVAL),
-        (scene.eve, {"slice": leased, "stored_bytes": block.object_bytes_max(4) + 1}, errno.EINVAL),
-        (scene.eve, {"slice": leased, "block": 1024}, errno.EINVAL),
+        (stranger, {"slice": allocated}, errno.ESTALE),
+        (reader, {"slice": allocated}, errno.EROFS),
+        (scene.eve, {"slice": allocated, "size": BLOCK + 1}, errno.EINVAL),
+        (scene.eve, {"slice": allocated, "stored_bytes": block.object_bytes_max(4) + 1}, errno.EINVAL),
+        (scene.eve, {"slice": allocated, "block": 1024}, errno.EINVAL),
     ):
         assert (await peer.read(slice_urls=pb.SliceUrls(**{"size": 4} | fields))).errno == code, fields
     assert not (await scene.admin.read(slice_urls=pb.SliceUrls(slice=mine, size=4))).urls[0].put  # it is committed
     flood = await scene.eve.ask(
-        [pb.Request(slice_urls=pb.SliceUrls(slice=leased, size=BLOCK)) for _ in range(2 * REQUESTS_MAX)]
+        [pb.Request(slice_urls=pb.SliceUrls(slice=allocated, size=BLOCK)) for _ in range(2 * REQUESTS_MAX)]
     )
     assert {(one.errno, len(one.urls)) for one in flood} == {(0, BLOCKS_MAX), (errno.EAGAIN, 0)}
 

@@ -84,7 +84,7 @@ async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeyp
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 40_000)
     greedy, modest = await tenants(site)
     await site.client("greedy").peer(subdir=b"greedy")
-    assert not (await modest.change(seq=30_000, lease_ids=pb.LeaseIds(kind=2, count=1))).errno
+    assert not (await modest.change(seq=30_000, allocate_ids=pb.AllocateIds(kind=2, count=1))).errno
     await greedy.send_requests(pb.Request(seq=30_000, cancel_lock={}))
     assert (await greedy.ending())[2] == UNACKNOWLEDGED.detail
 
@@ -113,7 +113,7 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
         deletes.announce(())
 
     async def writes(peer: Peer) -> int:
-        number = (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+        number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
         ino = ino_of(await peer.create(b"%d" % number))
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 

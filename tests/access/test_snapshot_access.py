@@ -90,7 +90,7 @@ async def test_a_snapshot_is_read_and_cloned_but_never_changed(site: Site, admin
         "unlock": 0,
         "link from there": errno.EXDEV,
         "copy_file_range from there": errno.EOPNOTSUPP,
-        "check a copy": errno.EINVAL,  # a read, whose slice was never leased
+        "check a copy": errno.EINVAL,  # a read, whose slice was never allocated
     }
     assert not any(errors[what] for what in ("statfs", "list", "look up ..", "read a link", "get a tree's size", "test a lock"))
     assert errno.EIO not in errors.values()

@@ -115,14 +115,14 @@ async def test_open_files_numbers_and_clones_of_one_token_leave_room_for_another
 ) -> None:
     monkeypatch.setattr(budgets, "OPEN_MAX", 8)
     monkeypatch.setattr(open_files, "RESTRICTED_MAX", 1)
-    monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.LEASE_MAX // 32)
+    monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", wire.ALLOCATION_MAX // 32)
     greedy, modest = await claim(site, "a"), await claim(site, "b")
     for at, peer in enumerate([greedy] * 8 + [modest] * 2):
         ino_of(await peer.create(b"%d" % at))
     await survey(site)
     assert [(await peer.create(b"more")).errno for peer in (greedy, modest)] == [errno.ENFILE, 0]
-    lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
-    assert [(await one.change(lease_ids=lease)).errno for one in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
+    allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
+    assert [(await one.change(allocate_ids=allocation)).errno for one in (greedy, greedy, modest)] == [0, errno.EAGAIN, 0]
     identity, *_, token = live(site, greedy).stream.budget.levels
     assert token.clones._value < identity.clones._value
 

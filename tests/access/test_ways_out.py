@@ -60,7 +60,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> None:
     """Each request gets the same answer as for inodes that do not exist, and changes nothing."""
-    number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
     before, ways = state(scene.site), requests_about(there, scene.own, number)
     assert len(ways) >= 60
     for what, missing in requests_about(MISSING, scene.own, number).items():
@@ -108,7 +108,7 @@ async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
 
 
 async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
-    ino = (await scene.admin.change(lease_ids=pb.LeaseIds(kind=1, count=1))).first
+    ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first
     async with scene.eve() as eve:
         index = scene.site.server.store.index_applied
         assert (await eve.ask(pb.Link(ino=ino, parent=scene.own.top, name=b"new"))).errno == errno.ENOENT
@@ -279,12 +279,12 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
 async def test_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
-    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
+    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first
     for number in (deleted, deleted + 1):
         ino_of(await peer.change(commit_slices=pb.CommitSlices(ino=file, slices=[pb.NewSlice(slice=number, size=6, len=6)])))
     inline = reads.read_slices(scene.site.server.store, scene.other.file, 0, 1).chunks[0][0].slice
     async with scene.eve() as eve:
-        await eve.ask(pb.LeaseIds(kind=2, count=1))
+        await eve.ask(pb.AllocateIds(kind=2, count=1))
         before = state(scene.site)
         assert keys.pending_deletion(deleted) in before
         for number in (deleted, deleted + 1, inline):
@@ -372,7 +372,7 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
     public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
     public += ("list snapshots",)  # as in `.snapshots`, which needs only the right to enter the directory
     async with scene.eve(leases=True, acknowledges=True) as eve:
-        number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
         before = state(scene.site)
         for uid in (0, 1000):
             for what, message in requests_about(there, scene.own, number).items():
@@ -397,7 +397,7 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
             pb.SetXattr(ino=made.ino, name=b"security.capability"),
         ):
             assert (await eve.ask(message)).errno == errno.EPERM, message
-        number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
         for message in (write(file, number, b"bad"), pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1)):
             await scene.chmod(file, 0o4777)
             ino_of(await eve.ask(message))
@@ -411,7 +411,7 @@ async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
         ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
         ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
         source = await sample(scene.admin, b"source", own.top)
-        ways = requests_about(own, source, (await eve.ask(pb.LeaseIds(kind=2, count=1))).first)
+        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first)
         for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
             assert (await eve.ask(ways[what])).errno == errno.EPERM, what
         assert not (await eve.ask(ways["append"])).errno
@@ -421,7 +421,7 @@ async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
     async with scene.eve() as eve:
-        ino, number = [(await eve.ask(pb.LeaseIds(kind=kind, count=1))).first for kind in (1, 2)]
+        ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
         file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
         refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
         for fields, code in refused:

@@ -16,7 +16,7 @@ from keelfs.admin.backup.source import Source
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
-from keelfs.core.entry import LEASE_SLICES
+from keelfs.core.entry import SLICE_IDS
 from keelfs.metaserver.backup.archive import Archive, Earlier, archives_in
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
@@ -99,7 +99,7 @@ class Bucket:
     async def write(self, peer: Peer, number: int) -> int:
         """Create a closed file with one object, and return its slice."""
         ino = ino_of(await peer.create(b"file-%d" % number))
-        first = (await peer.change(lease_ids=pb.LeaseIds(kind=LEASE_SLICES, count=1))).first
+        first = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=1))).first
         self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_STORED)])
         piece = pb.NewSlice(slice=first, size=_SIZE, len=_SIZE)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno

@@ -313,8 +313,8 @@ class Script:
 
     # --- data ---------------------------------------------------------------------------------------------------------
 
-    def do_lease(self, kind: str, count: str) -> str:
-        return self.answer(e.LeaseIds({"inodes": 1, "slices": 2}.get(kind, 3), int(count)))
+    def do_allocate(self, kind: str, count: str) -> str:
+        return self.answer(e.AllocateIds({"inodes": 1, "slices": 2}.get(kind, 3), int(count)))
 
     def do_write(self, path: str, where: str, slice_id: str, of: str = "", how: str = "") -> str:
         """`write /f 0:100+50 7 60@10 kill`: chunk 0, 50 bytes at 100, from byte 10 of slice 7, which has 60 bytes."""

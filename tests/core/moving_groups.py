@@ -107,8 +107,8 @@ class Load(Run):
         self.random = random.Random(seed)
         self.world = _Mount(group, name, seed % 2)
         self.copies, self.done, self.written, self.queued = {}, Counter(), set(), {}
-        leased = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))
-        self.slices = iter(range(leased.first, leased.first + leased.count))
+        allocated = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000))
+        self.slices = iter(range(allocated.first, allocated.first + allocated.count))
 
     def numbers(self, prefix: bytes) -> tuple[Any, ...]:
         txn = self.world.txn

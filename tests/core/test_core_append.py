@@ -22,7 +22,7 @@ class Log:
         self.world = World()
         made = self.world.inode_of(e.Create(self.world.root, b"log", 0o644, 0, True, ROOT))
         self.ino: Ino = made.ino
-        self.next = self.world.do(e.LeaseIds(e.LEASE_SLICES, 4096)).first
+        self.next = self.world.do(e.AllocateIds(e.SLICE_IDS, 4096)).first
 
     def slice(self, at: int, length: int, data: bytes = b"") -> e.NewSlice:
         self.next += 1

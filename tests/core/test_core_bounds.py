@@ -85,7 +85,7 @@ def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
 
 def scatter(world: World, ino: Ino, count: int, *, chunk: int = 0, start: int = 0, each: int = 1) -> int:
     """Write `count` single bytes with holes between them, `each` from one slice. Returns the first errno."""
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, count)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, count)).first
     pieces = [e.NewSlice(chunk, 2 * (start + n), first + n // each, each, n % each, 1) for n in range(count)]
     errors = [world.do(e.CommitSlices(ino, tuple(pieces[at : at + 1024]), 0, False)).errno for at in range(0, count, 1024)]
     return max(errors)
@@ -97,7 +97,7 @@ def truncate(ino: Ino, size: int) -> e.SetAttr:
 
 def test_inline_data_that_a_truncation_leaves_whole_is_charged() -> None:
     world = World('{"capacity_bytes": 1048576}')
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 20)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 20)).first
     for n in range(20):
         ino = create(world, b"%d" % n)
         world.do(

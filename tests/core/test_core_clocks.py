@@ -100,7 +100,7 @@ def test_a_grace_period_ends_on_time(wrong_ns: int) -> None:
 
 def test_a_commit_sets_no_mtime_after_its_ctime() -> None:
     world = Clocked()
-    ino, number = world.file(b"f").ino, world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first
+    ino, number = world.file(b"f").ino, world.do(e.AllocateIds(e.SLICE_IDS, 1)).first
     written = world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 9, 0, 9),), world.now_ns + DAY, False)).inode
     assert written is not None
     assert written.mtime_ns == written.ctime_ns == world.now_ns

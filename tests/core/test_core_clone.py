@@ -65,7 +65,7 @@ class Clones(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.world = World()
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000)).first
         self.made = 0
         self.deleted: set[int] = set()  # slices whose objects are gone
         self.clones: list[tuple[StagedClone, list[Any], int]] = []
@@ -297,7 +297,7 @@ def with_files(count: int) -> World:
     """Files in /d, each with a slice in each of three chunks."""
     world = World()
     parent = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
-    number = world.do(e.LeaseIds(e.LEASE_SLICES, 1000)).first
+    number = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
     for n in range(count):
         made = world.inode_of(e.Create(parent.ino, b"f%d" % n, 0o644, 0, True, ROOT))
         pieces = tuple([e.NewSlice(chunk, 0, number + 3 * n + chunk, UNIT, 0, UNIT) for chunk in range(3)])

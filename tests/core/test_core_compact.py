@@ -26,7 +26,7 @@ class File:
 
     def __init__(self) -> None:
         self.world = World()
-        self.first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 20_000)).first
+        self.first = self.world.do(e.AllocateIds(e.SLICE_IDS, 20_000)).first
         inode = self.world.inode_of(e.Create(self.world.root, b"f", 0o644, 0, False, ROOT))
         self.ino = inode.ino
         slices = (

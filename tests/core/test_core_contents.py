@@ -16,7 +16,7 @@ from keelfs.core.ops import commit_slices, fallocate
 
 @pytest.fixture
 def script() -> Script:
-    return after("create /f 0644; create /g 0644; lease slices 100")
+    return after("create /f 0644; create /g 0644; allocate slices 100")
 
 
 def piece(number: int, at: int, length: int = 10) -> e.NewSlice:

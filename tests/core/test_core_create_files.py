@@ -57,7 +57,7 @@ class Scene:
         for kind, number in rng.sample(accounts, rng.randrange(3)):
             limits = Limits(bytes=rng.choice([0, 8192, 20_480]), inodes=rng.choice([0, 2, 5]))
             assert not w.serve(ops.SetQuota(w.volume, kind, number, limits)).errno
-        self.ino, self.slice = (w.do(ops.LeaseIds(kind, 40)).first for kind in (ops.LEASE_INODES, ops.LEASE_SLICES))
+        self.ino, self.slice = (w.do(ops.AllocateIds(kind, 40)).first for kind in (ops.INODE_IDS, ops.SLICE_IDS))
         self.pack = self.packed = 0
 
     def rarely(self) -> bool:
@@ -152,7 +152,7 @@ def test_many_batches_do_what_their_single_changes_do() -> None:
 def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
     world, user = World(), Cred(5, 5)
     world.serve(ops.SetQuota(world.volume, ops.QUOTA_USER, 5, Limits(inodes=1)))
-    first = world.do(ops.LeaseIds(ops.LEASE_INODES, 2)).first
+    first = world.do(ops.AllocateIds(ops.INODE_IDS, 2)).first
     kept, given = (NewFile(world.root, 0, 0, 5 + n, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, None) for n in range(2))
     assert world.do(CreateFiles((kept, given), user)).errno == errno.EDQUOT
     assert world.do(CreateFiles((given, kept), user)).count == 2
@@ -163,14 +163,14 @@ def test_a_file_needs_room_in_its_creators_quota_until_its_chown() -> None:
 )
 def test_a_batch_uses_up_exactly_its_inode_numbers(offsets: list[int], left: list[int] | None) -> None:
     world = World()
-    first = world.do(ops.LeaseIds(ops.LEASE_INODES, 3)).first
+    first = world.do(ops.AllocateIds(ops.INODE_IDS, 3)).first
     files = [
         NewFile(world.root, 0, 0, None, None, None, b"%d" % at, Ino(first + n), 0, 0, 0, 0, None)
         for at, n in enumerate(offsets)
     ]
     assert world.do(CreateFiles(tuple(files), ROOT)).errno == (errno.EINVAL if left is None else 0)
-    leased = [n for n in range(4) if inode_creation.is_leased(world.txn, world.session, first + n)]
-    assert leased == ([0, 1, 2] if left is None else left)
+    allocated = [n for n in range(4) if inode_creation.is_allocated(world.txn, world.session, first + n)]
+    assert allocated == ([0, 1, 2] if left is None else left)
 
 
 @pytest.mark.parametrize("trash_days", [0, 1])
@@ -179,7 +179,7 @@ def test_a_removed_directory_takes_no_batch(trash_days: int) -> None:
     removed = world.inode_of(ops.MkDir(world.root, b"d", 0o755, 0, ROOT)).ino
     world.inode_of(ops.RmDir(world.root, b"d", ROOT))
     file = NewFile(
-        removed, 0, 0, None, None, None, b"f", Ino(world.do(ops.LeaseIds(ops.LEASE_INODES, 1)).first), 0, 0, 0, 0, None
+        removed, 0, 0, None, None, None, b"f", Ino(world.do(ops.AllocateIds(ops.INODE_IDS, 1)).first), 0, 0, 0, 0, None
     )
     assert world.do(CreateFiles((file,), ROOT)).errno == errno.ENOENT
 
@@ -187,7 +187,7 @@ def test_a_removed_directory_takes_no_batch(trash_days: int) -> None:
 def test_a_batch_with_many_shapes_under_a_long_acl_is_too_much_work() -> None:
     world = World('{"acl": true}')
     world.inode_of(ops.SetXattr(world.root, acl.DEFAULT, default_acl(70), 0, ROOT))
-    first = world.do(ops.LeaseIds(ops.LEASE_INODES, 256)).first
+    first = world.do(ops.AllocateIds(ops.INODE_IDS, 256)).first
     files = [NewFile(world.root, n, 0, None, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, None) for n in range(256)]
     assert world.do(CreateFiles(tuple(files), ROOT)).errno == errno.E2BIG
     assert world.do(CreateFiles(tuple(one._replace(mode=0) for one in files), ROOT)).count == 256
@@ -195,7 +195,7 @@ def test_a_batch_with_many_shapes_under_a_long_acl_is_too_much_work() -> None:
 
 def test_files_may_be_written_in_any_order_and_only_those_lose_their_set_id_bits() -> None:
     world = World()
-    first, pack = (world.do(ops.LeaseIds(kind, 3)).first for kind in (ops.LEASE_INODES, ops.LEASE_SLICES))
+    first, pack = (world.do(ops.AllocateIds(kind, 3)).first for kind in (ops.INODE_IDS, ops.SLICE_IDS))
     contents = [None, *(NewSlice(0, 0, pack, 2, off, 1, b"", off > 0, bytes(32)) for off in (1, 0))]
     files = [
         NewFile(world.root, 0o4755, 0, None, None, None, b"%d" % n, Ino(first + n), 0, 0, 0, 0, data)

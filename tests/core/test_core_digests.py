@@ -16,7 +16,7 @@ ONE, TWO = b"1" * 32, b"2" * 64
 class Files:
     def __init__(self) -> None:
         self.world = World(f'{{"block_bytes": {BLOCK}}}')
-        self.first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first
+        self.first = self.world.do(e.AllocateIds(e.SLICE_IDS, 100)).first
         self.a, self.b = (
             self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, False, ROOT)).ino for name in (b"a", b"b")
         )

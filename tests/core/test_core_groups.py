@@ -56,14 +56,14 @@ def test_every_operation_takes_numbers_of_its_own_group() -> None:
     load = codec.decode_load(world.txn.data[keys.load(loaded)])
     made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0), 0))
     world.do(e.Unlink(world.root, b"f", e.Cred(0, 0)))
-    leased = {kind: world.do(e.LeaseIds(kind, 1 << 20)).first for kind in (e.LEASE_INODES, e.LEASE_SLICES)}
+    allocated = {kind: world.do(e.AllocateIds(kind, 1 << 20)).first for kind in (e.INODE_IDS, e.SLICE_IDS)}
     inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino + 1))]
     assert inodes, "the trash has made directories"
     taken = {
         keys.NEXT_VOLUME: [loaded],
         keys.NEXT_ORIGIN: [new for _, new in load.origins],
-        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, made.ino, *inodes, leased[e.LEASE_INODES]],
-        keys.NEXT_SLICE: [leased[e.LEASE_SLICES], leased[e.LEASE_SLICES] + (1 << 20) - 1],
+        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, made.ino, *inodes, allocated[e.INODE_IDS]],
+        keys.NEXT_SLICE: [allocated[e.SLICE_IDS], allocated[e.SLICE_IDS] + (1 << 20) - 1],
         keys.NEXT_SESSION: [world.open_session()],
     }
     for key, found in taken.items():

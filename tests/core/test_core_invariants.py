@@ -36,8 +36,8 @@ def world() -> World:
     one.do(e.SymLink(2, b"s", b"target", ROOT))
     one.do(e.Create(2, b"o", 0o644, 0, False, ROOT))
     one.do(e.Unlink(2, b"o", ROOT))
-    one.do(e.LeaseIds(e.LEASE_SLICES, 10))
-    one.do(e.LeaseIds(e.LEASE_INODES, 10))
+    one.do(e.AllocateIds(e.SLICE_IDS, 10))
+    one.do(e.AllocateIds(e.INODE_IDS, 10))
     one.do(e.CommitSlices(4, (e.NewSlice(0, 0, 1, 10, 0, 10), e.NewSlice(0, 10, 2, 5, 0, 5, b"i" * 5)), 0, False))
     one.do(e.SetXattr(4, b"user.a", b"b", 0, ROOT))
     one.send(e.MkDir(2, b"e", 0o755, 0, ROOT))
@@ -141,9 +141,9 @@ DAMAGE = {
         put(keys.result(9, 1), codec.encode_result(e.Result())),
     ],
     17: [
-        put(keys.lease(1), codec.encode_ranges([(4, 4)])),
-        put(keys.lease(1), codec.encode_ranges([(9, 10), (10, 11)])),
-        put(keys.lease(9), codec.encode_ranges([(9, 9)])),
+        put(keys.inode_allocation(1), codec.encode_ranges([(4, 4)])),
+        put(keys.inode_allocation(1), codec.encode_ranges([(9, 10), (10, 11)])),
+        put(keys.inode_allocation(9), codec.encode_ranges([(9, 9)])),
     ],
     18: [change(4, xattr_bytes=8), drop(keys.xattr(4, b"user.a")), put(keys.xattr(99, b"user.a"), b"")],
     19: [drop(keys.symlink(5)), put(keys.symlink(4), b"x"), change(5, size=5)],
@@ -210,10 +210,10 @@ DAMAGE = {
     34: [rename(21, b"2-19-t", b"t"), rename(21, b"2-19-t", b"2-20-t")],
     35: [drop(keys.detached(1, 22)), put(keys.detached(1, 3), codec.encode_ranges([]))],
     36: [
-        put(keys.slice_lease(1), codec.encode_ranges([(3, 5), (5, 7)])),
-        put(keys.slice_lease(1), codec.encode_ranges([(6, 7), (3, 5)])),
-        put(keys.slice_lease(1), codec.encode_ranges([])),
-        put(keys.slice_lease(9), codec.encode_ranges([(10, 10)])),
+        put(keys.slice_allocation(1), codec.encode_ranges([(3, 5), (5, 7)])),
+        put(keys.slice_allocation(1), codec.encode_ranges([(6, 7), (3, 5)])),
+        put(keys.slice_allocation(1), codec.encode_ranges([])),
+        put(keys.slice_allocation(9), codec.encode_ranges([(10, 10)])),
     ],
     38: [
         put(keys.clone(1, 9), codec.encode_clone(codec.KeptClone(1, 99, 1, 1))),

@@ -278,7 +278,7 @@ def test_a_write_of_an_expired_session_cannot_land_after_another_got_its_lock() 
     second = world.open_session()
     world.lock(second, 1)
     waiting, _ = world.lock(world.session, 1, wait=True)
-    slices = world.serve(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    slices = world.serve(e.AllocateIds(e.SLICE_IDS, 10)).first
     commit = e.CommitSlices(world.file, (e.NewSlice(0, 0, slices, 4, 0, 4, b"late"),), 0, False)  # type: ignore[arg-type]
     closing, late = Item(0, 0, 0, e.CloseSession(second, True)), Item(second, 9, 0, commit)
     results = world.apply(closing, late)

@@ -63,7 +63,7 @@ class CoreBesideModel(RuleBasedStateMachine):
     def start(self) -> None:
         self.world = World()
         self.tree = Tree(0o777, self.world.root, self.world.log[0].now_ns)
-        first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 1000))
+        first = self.world.do(e.AllocateIds(e.SLICE_IDS, 1000))
         self.next_slice = first.first
 
     # --- helpers ------------------------------------------------------------------------------------------------------

@@ -83,7 +83,7 @@ def change(source: Source, kind: int, one: int, other: int, skipped: int) -> Non
         e.Unlink(root, name, ROOT),
         e.RmDir(root, name, ROOT),
         e.Reap((root + 1 + one,), 8),
-        e.LeaseIds(e.LEASE_SLICES, 1 + one),
+        e.AllocateIds(e.SLICE_IDS, 1 + one),
     )
     source.do(ops[kind % len(ops)], session=0 if kind % len(ops) == 5 else None, skipped=skipped)
 

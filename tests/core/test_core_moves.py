@@ -387,11 +387,11 @@ async def test_versions_and_numbers_still_grow_after_a_move() -> None:
     cluster = Cluster(2, steps=3)
     cluster.groups[1].index, cluster.busy, world = 1_000_000, False, cluster.load.world
     for name in (b"one", b"two", b"three"):
-        old, leased = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.LeaseIds(e.LEASE_SLICES, 1))
+        old, allocated = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.AllocateIds(e.SLICE_IDS, 1))
         await cluster.move()
         new = world.inode_of(e.MkDir(old.ino, name, 0o755, 0, ROOT))
         assert (new.version > old.version, new.ino > old.ino) == (True, True)
-        assert world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first > leased.first
+        assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first > allocated.first
     assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
 
 

@@ -24,9 +24,9 @@ def trashed(script: Script, path: str) -> str:
     return f"{PLACE}/{result.arrivals[-1][1].decode()}"
 
 
-def test_every_kind_of_inode_can_take_a_leased_number() -> None:
+def test_every_kind_of_inode_can_take_an_allocated_number() -> None:
     world = Script().world
-    first = world.do(e.LeaseIds(e.LEASE_INODES, 4)).first
+    first = world.do(e.AllocateIds(e.INODE_IDS, 4)).first
     ops = (
         e.MkDir(world.root, b"d", 0o755, 0, ROOT, first),
         e.MkNod(world.root, b"p", stat.S_IFIFO, 0, 0, ROOT, first + 1),

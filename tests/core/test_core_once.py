@@ -41,7 +41,7 @@ def ops(draw: st.DrawFn) -> e.Op:
                 e.SetAttr(3, 8, 0, 0, 0, 5, 0, 0, 0, ROOT),
                 e.CommitSlices(3, (e.NewSlice(0, 3, 0, 0, 0, 9),), 0, False),
                 e.SetXattr(3, b"user.a", b"v", 0, ROOT),
-                e.LeaseIds(draw(st.integers(1, 2)), 3),
+                e.AllocateIds(draw(st.integers(1, 2)), 3),
                 e.Reap((3, 4, 5), 1),
             ]
         )
@@ -110,21 +110,21 @@ def test_an_unknown_session_leaves_nothing() -> None:
     assert but_for_time(world.txn) == before
 
 
-def test_closing_a_session_takes_its_results_and_leases() -> None:
+def test_closing_a_session_takes_its_results_and_allocations() -> None:
     world = World()
-    world.send(e.LeaseIds(e.LEASE_INODES, 5))
+    world.send(e.AllocateIds(e.INODE_IDS, 5))
     assert world.serve(e.CloseSession(world.session, True)).count == 1
     assert reads.session(world.txn, world.session) is None
-    assert not [key for key in world.txn.data if key[:1] in (keys.RESULT, keys.LEASE, keys.SESSION_ACKED)]
+    assert not [key for key in world.txn.data if key[:1] in (keys.RESULT, keys.INODE_ALLOCATION, keys.SESSION_ACKED)]
 
 
-def test_a_lease_used_out_of_order_stays_bounded() -> None:
+def test_an_allocation_used_out_of_order_stays_bounded() -> None:
     world = World()
-    first = world.do(e.LeaseIds(e.LEASE_INODES, 1000)).first
+    first = world.do(e.AllocateIds(e.INODE_IDS, 1000)).first
     for number in range(1, 400, 2):
         made = world.do(e.Create(world.root, b"%d" % number, 0o644, 0, True, ROOT, first + number))
         assert made.errno == 0
-    assert len(world.txn.data[keys.lease(world.session)]) <= 1 + 16 * 64
+    assert len(world.txn.data[keys.inode_allocation(world.session)]) <= 1 + 16 * 64
     assert invariants.check(world.txn) == []
 
 
@@ -139,7 +139,7 @@ def test_the_list_of_attributes_has_a_limit() -> None:
 
 def test_inline_bytes_of_one_op_have_a_limit() -> None:
     world = World('{"inline_bytes": 65536}')
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
     ino = world.inode_of(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     half = 32768
     slices = [e.NewSlice(0, half * at, first + at, half, 0, half, b"x" * half) for at in range(3)]
@@ -152,7 +152,7 @@ def test_inline_bytes_of_one_op_have_a_limit() -> None:
 
 def test_a_slice_that_one_op_brings_and_covers_is_released() -> None:
     world = World()
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
     made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     slices = (
         e.NewSlice(0, 0, first, 10, 0, 10),

@@ -29,7 +29,7 @@ class Scene:
         self.a, self.b, self.c = (
             self.world.inode_of(e.Create(self.world.root, name, 0o644, 0, True, ROOT)).ino for name in (b"a", b"b", b"c")
         )
-        self.pack = self.last = self.world.do(e.LeaseIds(e.LEASE_SLICES, 64)).first
+        self.pack = self.last = self.world.do(e.AllocateIds(e.SLICE_IDS, 64)).first
 
     def number(self) -> int:
         self.last += 1
@@ -133,11 +133,11 @@ def test_a_join_needs_an_owner_the_right_size_and_unused_bytes(s: Scene) -> None
 
 
 @pytest.mark.parametrize("returns", [False, True])
-def test_used_numbers_are_forgotten_with_their_lease(s: Scene, returns: bool) -> None:
+def test_used_numbers_are_forgotten_with_their_allocation(s: Scene, returns: bool) -> None:
     s.fill()
     (page,) = s.world.txn.scan(keys.SLICE_USES)
     for _ in range(2):
-        s.world.do(e.LeaseIds(e.LEASE_SLICES, 1, (s.pack,)) if returns else e.LeaseIds(e.LEASE_SLICES, 1 << 20))
+        s.world.do(e.AllocateIds(e.SLICE_IDS, 1, (s.pack,)) if returns else e.AllocateIds(e.SLICE_IDS, 1 << 20))
     assert not list(s.world.txn.scan(keys.SLICE_USES))
     s.world.txn.put(*page)
     assert len(invariants.check(s.world.txn)) == 1
@@ -158,7 +158,7 @@ def test_the_limits_of_a_spill(s: Scene) -> None:
 
 def test_ordinary_commits_keep_the_inline_limit_of_a_chunk() -> None:
     s, count = Scene('{"inline_bytes": 65536}'), SPILL_CHUNK_MAX // 65536
-    s.last = s.world.do(e.LeaseIds(e.LEASE_SLICES, 2 * count)).first
+    s.last = s.world.do(e.AllocateIds(e.SLICE_IDS, 2 * count)).first
     assert [s.commit(s.a, s.inline(pos, 65536)) for pos in range(count + 1)] == [0] * count + [errno.EOPNOTSUPP]
 
 

@@ -36,7 +36,7 @@ class Quotas(RuleBasedStateMachine):
     def start(self) -> None:
         self.world = World('{"capacity_bytes":65536,"capacity_inodes":14}')
         self.sessions = [self.world.session, *[self.world.open_session() for _ in range(3)]]
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 10_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 10_000)).first
         self.pending: list[e.Op] = []
         self.above = self.excess()
 
@@ -162,7 +162,7 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
         return [
             e.MkDir(root, b"d", 0o755, 0, ROOT),
             e.Create(3, b"f", 0o644, 0, True, Cred(1000, 1000)),
-            e.LeaseIds(e.LEASE_SLICES, 10),
+            e.AllocateIds(e.SLICE_IDS, 10),
             e.CommitSlices(4, (e.NewSlice(0, 0, 1, 5000, 0, 5000),), 0, False),
             e.Link(4, root, b"g", ROOT),
             e.Rename(root, b"d", root, b"e", 0, ROOT),

@@ -55,7 +55,7 @@ class Files(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.world = World()
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000)).first
         self.files: list[File] = []
         self.written: set[int] = set()
         for number in range(3):
@@ -265,7 +265,7 @@ def test_files_for_long(tenth: int) -> None:
 def opened(settings_json: str = "{}", files: int = 2) -> tuple[World, list[Ino], int]:
     """A world with files f0, f1, ..., and the first of a thousand slice numbers."""
     world = World(settings_json)
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 1000)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
     made = [world.do(e.Create(world.root, b"f%d" % n, 0o644, 0, True, ROOT)).inode for n in range(files)]
     return world, [inode.ino for inode in made if inode is not None], first
 

@@ -76,7 +76,7 @@ def test_accounts_are_corrected_while_they_move() -> None:
 
 
 @pytest.mark.parametrize(
-    "leases",
+    "allocations",
     [
         {1: [(1, 10)], 2: [(5, 12)]},
         {1: [(6, 7), (3, 5)]},
@@ -85,12 +85,12 @@ def test_accounts_are_corrected_while_they_move() -> None:
         {1: [(1, 10)], 0: [(11, 10_000)]},  # above the counter
     ],
 )
-def test_slice_numbers_are_leased_once_again(leases: dict[int, list[tuple[int, int]]]) -> None:
+def test_slice_numbers_are_allocated_once_again(allocations: dict[int, list[tuple[int, int]]]) -> None:
     one = world()
     one.open_session()
-    one.do(e.LeaseIds(e.LEASE_SLICES, 20))
-    for number, ranges in leases.items():
-        one.txn.put(keys.slice_lease(number), codec.encode_ranges(ranges))
+    one.do(e.AllocateIds(e.SLICE_IDS, 20))
+    for number, ranges in allocations.items():
+        one.txn.put(keys.slice_allocation(number), codec.encode_ranges(ranges))
     assert invariants.check(one.txn)
     for op in repairs(one):
         assert not one.serve(op).errno
@@ -106,11 +106,11 @@ def test_a_correction_below_nothing_is_refused() -> None:
 def test_a_lost_counter_does_not_give_the_numbers_of_deleted_slices_again() -> None:
     one = world()
     one.open_session()
-    one.do(e.LeaseIds(e.LEASE_SLICES, 20))
+    one.do(e.AllocateIds(e.SLICE_IDS, 20))
     one.txn.delete(keys.NEXT_SLICE)
     for op in repairs(one):
         assert not one.serve(op).errno
-    assert one.do(e.LeaseIds(e.LEASE_SLICES, 1)).first > APART
+    assert one.do(e.AllocateIds(e.SLICE_IDS, 1)).first > APART
 
 
 def test_a_counter_is_never_lowered() -> None:

@@ -32,7 +32,7 @@ def put(world: World, path: str, size: int = 5000, cred: Cred = ROOT) -> int:
     """A file of one slice."""
     above, _, name = path.rpartition("/")
     made = world.inode_of(e.Create(world.resolve(above), name.encode(), 0o640, 0, True, cred))
-    number = world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first
+    number = world.do(e.AllocateIds(e.SLICE_IDS, 1)).first
     data = b"i" * size if size < 100 else b""
     assert not world.do(e.CommitSlices(made.ino, (e.NewSlice(0, 0, number, size, 0, size, data),), 0, False)).errno
     return made.ino

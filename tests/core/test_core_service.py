@@ -67,16 +67,16 @@ def test_a_dormant_session_wakes_with_its_results_and_a_closed_one_does_not() ->
     assert world.serve(wake).errno == errno.ESTALE
 
 
-def test_a_second_lease_of_inode_numbers_keeps_the_first() -> None:
+def test_a_second_allocation_of_inode_numbers_keeps_the_first() -> None:
     world = World()
-    numbers = [world.do(e.LeaseIds(e.LEASE_INODES, 1)).first for _ in range(2)]
+    numbers = [world.do(e.AllocateIds(e.INODE_IDS, 1)).first for _ in range(2)]
     assert [world.inode_of(e.TmpFile(world.root, 0o600, 0, ROOT, ino)).ino for ino in numbers] == numbers
 
 
 def test_slice_numbers_end_below_those_of_loaded_volumes() -> None:
     world = World()
     world.txn.put(keys.NEXT_SLICE, codec.encode_counter((1 << ORIGIN_SHIFT) - 2))
-    assert [world.do(e.LeaseIds(e.LEASE_SLICES, count)).errno for count in (3, 2)] == [errno.ENOSPC, 0]
+    assert [world.do(e.AllocateIds(e.SLICE_IDS, count)).errno for count in (3, 2)] == [errno.ENOSPC, 0]
 
 
 def test_reads_are_noted_after_inodes_that_are_skipped() -> None:
@@ -91,7 +91,7 @@ def test_reads_are_noted_after_inodes_that_are_skipped() -> None:
 
 
 def test_only_the_service_finishes_deletes_in_a_volume_with_presigned_urls() -> None:
-    world = after("create /f 0644; lease slices 1; write /f 0:0+1 1; truncate /f 0", '{"data_access":"presigned"}').world
+    world = after("create /f 0644; allocate slices 1; write /f 0:0+1 1; truncate /f 0", '{"data_access":"presigned"}').world
     assert (world.do(e.FinishDeletes((1,))).count, world.serve(e.FinishDeletes((1,))).count) == (0, 1)
 
 
@@ -123,7 +123,7 @@ def settings_after(world: World, **changes: object) -> object:
 def test_slices_from_raises_the_counter_and_is_not_stored() -> None:
     world = World()
     assert settings_after(world, slices_from=5000) == {}
-    assert world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first == 5000
+    assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first == 5000
 
 
 def test_an_empty_store_lost_removes_the_setting() -> None:
@@ -231,7 +231,7 @@ def test_a_step_needs_a_volume_and_a_limit() -> None:
 
 
 def test_reap_skips_what_is_no_orphan_and_counts_what_must_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    script = after("create /f 0644; lease slices 4")
+    script = after("create /f 0644; allocate slices 4")
     world = script.world
     orphans = [world.inode_of(e.TmpFile(world.root, 0o600, 0, ROOT)).ino for _ in range(4)]
     for number, ino in enumerate(orphans, 1):
@@ -243,7 +243,7 @@ def test_reap_skips_what_is_no_orphan_and_counts_what_must_wait(monkeypatch: pyt
 
 
 def test_an_eviction_reports_its_slices_entries_and_open_files() -> None:
-    script = after("create /a 0644; create /b 0644; create /c 0644; lease slices 1; write /a 0:0+1 1", TRASH)
+    script = after("create /a 0644; create /b 0644; create /c 0644; allocate slices 1; write /a 0:0+1 1", TRASH)
     world = script.world
     victims = tuple([world.inode_of(e.Unlink(world.root, name, ROOT)).ino for name in (b"a", b"b", b"c")])
     result = world.serve(e.Sweep(world.volume, 100, victims[1:2], 1 << 62, victims=victims[:2]))
@@ -298,7 +298,7 @@ def test_a_step_of_a_clone_must_fit_the_copy_so_far() -> None:
 
 @pytest.mark.parametrize("write", ["0:0+5 1 5@0 inline", "0:0+8192 1"])
 def test_a_clone_fails_if_a_slice_was_freed_meanwhile(write: str) -> None:
-    script = after(f"create /f 0644; lease slices 1; write /f {write}")
+    script = after(f"create /f 0644; allocate slices 1; write /f {write}")
     staged = StagedClone(script.world, script.ino("/f"), script.world.root, b"copy")
     script.run("truncate /f 0")
     assert staged.run().errno == errno.ENODATA
@@ -333,7 +333,7 @@ def test_a_copy_of_a_directory_needs_a_link_and_room_below_its_parent(monkeypatc
 
 
 def test_a_step_of_a_clone_is_charged_for_all_its_inodes_and_for_later_chunks() -> None:
-    script = after("as 7:7; mkdir /d 0755; create /d/f 0644; lease slices 1; write /d/f 0:0+8192 1")
+    script = after("as 7:7; mkdir /d 0755; create /d/f 0644; allocate slices 1; write /d/f 0:0+8192 1")
     world = script.world
     top, file = StagedClone(world, script.ino("/d"), world.root, b"copy").pieces
 

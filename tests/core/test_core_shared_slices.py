@@ -17,7 +17,7 @@ from keelfs.core.model import CHUNK_BYTES, EXTENTS_MAX, Extent
 def opened(settings: str = "{}") -> tuple[World, int, int]:
     """A world with a file, and the first of a thousand slice numbers."""
     world = World(settings)
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 1000)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
     inode = world.inode_of(e.Create(world.root, b"f", 0o644, 0, False, ROOT))
     return world, inode.ino, first
 

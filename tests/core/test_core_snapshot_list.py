@@ -32,7 +32,7 @@ def test_the_list_counts_only_what_nothing_else_needs(monkeypatch: pytest.Monkey
     top = reads.lookup(world.txn, world.root, b"d").ino
     world.do(e.Create(top, b"f", 0o644, 0, True, ROOT))
     file = reads.lookup(world.txn, top, b"f").ino
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
     # a and b share 100 bytes. Only c has 200 and 300. The file still has the 400 of d.
     steps = [([(0, 100)], b"ab"), ([(0, 200), (1, 300)], b"c"), ([(0, 400), (1, 400)], b"d")]
     for writes, names in steps:
@@ -77,7 +77,7 @@ def test_a_tenant_sees_only_displaced_snapshots_from_its_own_directory() -> None
 
 async def test_a_list_counts_on_in_pages_also_slices_that_several_pages_share(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World('{"trash_days": 0}')
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first
     for number, name in enumerate((b"alone", b"shared", b"needed")):
         world.do(e.Create(world.root, name, 0o644, 0, True, ROOT))
         file, size = reads.lookup(world.txn, world.root, name).ino, 100 << number

@@ -47,7 +47,7 @@ OF_CLUSTER = {
     *(e.SetBackups, e.NoteRehearsal),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)
 }
-NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.LeaseIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
+NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
 Copy = dict[bytes, tuple[Any, ...]]
 #: Operations that build on each other. It gets the result of each, and other operations come in between.
 Job = Generator[e.Op, Result, None]
@@ -92,8 +92,8 @@ class Run:
         self.world = World(json.dumps({"inline_bytes": 64, "trash_days": seed % 2}))
         self.copies: dict[int, Copy] = {}
         self.done: Counter[type] = Counter()
-        leased = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))
-        self.slices = iter(range(leased.first, leased.first + leased.count))
+        allocated = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000))
+        self.slices = iter(range(allocated.first, allocated.first + allocated.count))
         self.inodes: list[Inode] = []
         self.written: set[int] = set()  # slices that have objects
         self.queued: dict[bytes, bytes] = {}  # all that the delete queue has ever had
@@ -180,7 +180,7 @@ class Run:
             (1, lambda: e.MkNod(*self.place(), stat.S_IFIFO | 0o644, 0, 0, ROOT)),
             (1, lambda: e.SetAttr(self.pick(), e.SetAttrValid.UID, 0, draw.randrange(3), 0, 0, 0, 0, 0, ROOT)),
             (1, lambda: e.SetLock(file, 1, e.LOCK_FLOCK, draw.choice([fcntl.F_WRLCK, fcntl.F_UNLCK]), 0, 0, 1)),
-            (1, lambda: draw.choice([e.CancelLock(1), e.LeaseIds(e.LEASE_INODES, 1)])),
+            (1, lambda: draw.choice([e.CancelLock(1), e.AllocateIds(e.INODE_IDS, 1)])),
             (1, lambda: e.SetVolume(volume, json.dumps({"trash_days": draw.randrange(2)}))),
             (1, lambda: e.ScheduleSnapshots(volume, self.place()[0], draw.randrange(2), 0, 0, ROOT)),
             (1, lambda: e.Recharge(draw.choice(self.numbers(keys.BACKLOG) or (file,)))),
@@ -322,7 +322,7 @@ def unnamed_file(run: Run) -> Job:
 
 
 def finished_files(run: Run) -> Job:
-    first, pack = (yield e.LeaseIds(e.LEASE_INODES, 2)).first, next(run.slices)
+    first, pack = (yield e.AllocateIds(e.INODE_IDS, 2)).first, next(run.slices)
     pieces = [e.NewSlice(0, 0, pack, 40, 20 * at, 20, joins=at > 0, digests=bytes(32)) for at in range(2)]
     places = [(Ino(first + at), data, *run.place()) for at, data in enumerate(pieces)]
     files = [e.NewFile(parent, 0o644, 0, 1, None, 0o600, name, ino, 0, 0, 0, 0, data) for ino, data, parent, name in places]

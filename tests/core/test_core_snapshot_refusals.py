@@ -38,7 +38,7 @@ def test_what_snapshots_keep_fills_a_quota_until_they_are_deleted() -> None:
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     file = world.inode_of(e.Create(top.ino, b"f", 0o644, 0, True, ROOT))
     assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(4 * size))).errno
-    first, numbers = world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first, []
+    first, numbers = world.do(e.AllocateIds(e.SLICE_IDS, 100)).first, []
 
     def write(turn: int) -> int:
         op = e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False)
@@ -71,7 +71,7 @@ def test_a_capacity_bounds_what_snapshots_keep() -> None:
     world = World(f'{{"capacity_bytes": {2 * size}}}')
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     file = world.inode_of(e.Create(top.ino, b"f", 0o644, 0, True, ROOT))
-    first, created = world.do(e.LeaseIds(e.LEASE_SLICES, 10)).first, []
+    first, created = world.do(e.AllocateIds(e.SLICE_IDS, 10)).first, []
     for turn in range(5):
         world.do(e.CommitSlices(file.ino, (e.NewSlice(0, 0, first + turn, size, 0, size, b""),), 0, False))
         created.append(world.do(e.CreateSnapshot(top.ino, b"%d" % turn, ROOT)))

@@ -39,7 +39,7 @@ def fenced() -> World:
         e.Unlink(2, b"f", ROOT),  # type: ignore[arg-type]
         e.Rename(2, b"f", 2, b"g", 0, ROOT),  # type: ignore[arg-type]
         e.SetXattr(3, b"user.a", b"b", 0, ROOT),  # type: ignore[arg-type]
-        e.LeaseIds(e.LEASE_SLICES, 1),
+        e.AllocateIds(e.SLICE_IDS, 1),
         e.FinishDeletes((1,)),
         e.NoteReads((3,), 5),  # type: ignore[arg-type]
         e.CreateVolume("two", "{}", 0, 0, 0o755),
@@ -196,4 +196,4 @@ def test_an_unknown_fence_stops_the_server_instead_of_letting_writes_in(value: b
     world = World()
     world.txn.data[keys.FENCE] = value
     with pytest.raises(succession.CorruptState):
-        world.serve(e.LeaseIds(e.LEASE_INODES, 1))
+        world.serve(e.AllocateIds(e.INODE_IDS, 1))

@@ -42,7 +42,7 @@ class Trash(RuleBasedStateMachine):
     @initialize(limit=st.sampled_from([0, 0, 12]))
     def start(self, limit: int) -> None:
         self.world = World(f'{{"trash_days":{DAYS},"capacity_inodes":{limit and 40}}}')
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000)).first
         if limit:
             self.world.serve(e.SetQuota(self.world.volume, e.QUOTA_USER, 1000, Limits(inodes=limit)))
         self.limited = bool(limit)

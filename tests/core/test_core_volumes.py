@@ -52,7 +52,7 @@ class Source:
     def open_session(self, number: int) -> None:
         opened = self.serve(e.OpenSession(number, self.volume(number).root, b"secret", "c"))
         self.sessions[number] = opened.first
-        self.slices[number] = self.send(number, e.LeaseIds(e.LEASE_SLICES, 1000)).first
+        self.slices[number] = self.send(number, e.AllocateIds(e.SLICE_IDS, 1000)).first
 
     def serve(self, op: Any) -> e.Result:
         """An operation of the service itself, in the volume that it is said to be about."""
@@ -261,7 +261,7 @@ def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kin
 
     def adding(number: int) -> e.Op:
         if kind == "create":
-            new, data = world.do(e.LeaseIds(e.LEASE_INODES, 1)).first, e.NewSlice(0, 0, number, 3, 0, 3)
+            new, data = world.do(e.AllocateIds(e.INODE_IDS, 1)).first, e.NewSlice(0, 0, number, 3, 0, 3)
             return e.CreateFiles((e.NewFile(world.root, 0o644, 0, None, None, None, b"g", Ino(new), 0, 0, 0, 0, data),), ROOT)
         digest = compact_chunk.digest(extents.decode(world.txn.data[keys.chunk(ino, 0)]))
         repack = e.Repack(number, 3, (CopiedRange(old, 0, 3, 0),), ((ino, 0),))
@@ -269,12 +269,12 @@ def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kin
 
     world = World()
     ino = world.inode_of(e.MkNod(world.root, b"f", 0o100644, 0, 0, e.ROOT)).ino
-    old = world.do(e.LeaseIds(e.LEASE_SLICES, 3)).first
+    old = world.do(e.AllocateIds(e.SLICE_IDS, 3)).first
     world.serve(e.SetVolume(world.volume, '{"store":"file:///new","far_store":"file:///old"}'))
     assert not world.do(commit(old)).errno
     since = json.loads(reads.volume(world.txn, world.volume).settings_json)["store_since"]
     world.serve(e.SetVolume(world.volume, json.dumps({"slices_min": since})))
     assert world.do(adding(old + 1)).errno == errno.EIO
-    assert not world.do(adding(world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first)).errno
+    assert not world.do(adding(world.do(e.AllocateIds(e.SLICE_IDS, 1)).first)).errno
     assert not world.do(commit(old + 2, 3, b"abc")).errno  # inline data is in no store
     assert not invariants.check(world.txn)

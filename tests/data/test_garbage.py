@@ -124,10 +124,10 @@ def test_a_number_that_no_cluster_gives_names_no_slice() -> None:
 
 def test_an_answer_that_is_not_whole_is_none() -> None:
     """A piece that is missing would make live data look like garbage."""
-    one = admin_pb2.SlicesInUsePiece(index=7, next_slice=50, used=[1, 2], leased=[30, 39, 10, 19])
+    one = admin_pb2.SlicesInUsePiece(index=7, next_slice=50, used=[1, 2], allocated=[30, 39, 10, 19])
     two = admin_pb2.SlicesInUsePiece(index=7, next_slice=50, pending_deletions=[3], end=True)
     whole = needed([one, two])
-    assert (1 in whole.used, 3 in whole.pending_deletions, whole.leased, whole.next_slice) == (
+    assert (1 in whole.used, 3 in whole.pending_deletions, whole.allocated, whole.next_slice) == (
         True,
         True,
         [(10, 19), (30, 39)],

@@ -45,10 +45,10 @@ class Garbage(RuleBasedStateMachine):
         return self.world.apply(Item(self.clients[client], 0, 0, op))[0]
 
     @rule(client=CLIENT, back=st.booleans())
-    def lease(self, client: int, back: bool) -> None:
+    def allocate(self, client: int, back: bool) -> None:
         mine = self.ranges[client]
         returned = (mine.pop(0),) if back and mine else ()
-        first = self.send(client, e.LeaseIds(e.LEASE_SLICES, RANGE, returned)).first
+        first = self.send(client, e.AllocateIds(e.SLICE_IDS, RANGE, returned)).first
         mine.append(first)
         self.given = first + RANGE - 1
 

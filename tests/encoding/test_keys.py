@@ -24,7 +24,7 @@ from keelfs.client.data.keyring import Keyring
 from keelfs.client.session.id_ranges import SLICES, IdRanges
 from keelfs.config.settings import read_settings
 from keelfs.core.data import encoding
-from keelfs.core.entry import Item, LeaseIds, SetVolume
+from keelfs.core.entry import AllocateIds, Item, SetVolume
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.settings import with_encoding_of
 from keelfs.metaserver.store.layered import LayeredStore
@@ -187,7 +187,7 @@ def test_a_mirror_that_lags_takes_no_key_away() -> None:
     assert json.loads(with_encoding_of(json.dumps(first), json.dumps(second))) == second  # rotated during an attach
 
 
-async def test_numbers_that_were_leased_before_a_new_key_and_arrive_after_it_are_not_used() -> None:
+async def test_numbers_that_were_allocated_before_a_new_key_and_arrive_after_it_are_not_used() -> None:
     """As after a failover: the request is sent again, and gets its first answer."""
     answers = [asyncio.get_running_loop().create_future() for _ in range(2)]
     numbers = IdRanges(mock.Mock(change=mock.Mock(side_effect=answers)), SLICES, count=100, low_water=0)
@@ -219,7 +219,7 @@ async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) 
         accepted = []
         for volume, extra in (("secret", 0), ("secret", 1), ("plain", 0)):
             peer, size = await harness.peer(volume=volume), 1 + encoding.SPILL_EXTRA_BYTES + extra
-            number = (await peer.change(lease_ids=pb.LeaseIds(kind=SLICES, count=1))).first
+            number = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICES, count=1))).first
             commit = pb.CommitSlices(ino=ino_of(await peer.create(b"%d" % extra)), spills=True)
             commit.slices.add(slice=number, size=size, len=1, data=bytes(size))
             accepted.append(not (await peer.change(commit_slices=commit)).errno)
@@ -227,7 +227,7 @@ async def test_only_encrypted_volumes_spill_without_inline_data(tmp_path: Path) 
 
 
 async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The change of the key and a lease of numbers are applied in one step, before the stream has ended."""
+    """The change of the key and an allocation of numbers are applied in one step, before the stream has ended."""
     async with serving(tmp_path) as harness:
         volume = await harness.make_volume("secret", encryption=Encryption.new(OLD).describe())
         peer = await harness.peer(volume="secret")
@@ -236,18 +236,18 @@ async def test_no_client_gets_slice_numbers_before_it_knows_their_key(tmp_path: 
         change = json.dumps({"encryption": found.encryption.rotated([OLD], "", found.objects("secret")).describe()})
 
         def after_a_change(writes: Writes, item: Item, *rest: Any) -> None:
-            if isinstance(item.op, LeaseIds):
+            if isinstance(item.op, AllocateIds):
                 submit(writes, Item(0, 0, 0, SetVolume(volume.id, change)), None, lambda _: None, volume.id)
                 monkeypatch.undo()
             submit(writes, item, *rest)
 
         monkeypatch.setattr(Writes, "submit", after_a_change)
-        lease = pb.LeaseIds(kind=2, count=1)
+        allocation = pb.AllocateIds(kind=2, count=1)
         with pytest.raises(Disconnected):
-            await peer.change(lease_ids=lease)
+            await peer.change(allocate_ids=allocation)
         again = await harness.peer(volume="secret", session=peer.attached.session, secret=peer.attached.secret)
         first = Keyring(VolumeSettings.parse(again.attached.settings_json), None).first_slice
-        assert (await again.change(seq=1, lease_ids=lease)).first == first > 0
+        assert (await again.change(seq=1, allocate_ids=allocation)).first == first > 0
 
 
 def test_the_state_file_gets_no_old_memory_of_the_server(tmp_path: Path) -> None:

@@ -292,13 +292,13 @@ def a_session_without_what_it_acknowledged(edit: Editor) -> None:
 
 
 @corrupts(17)
-def a_lease_of_numbers_in_use(edit: Editor) -> None:
-    edit.put(keys.lease(edit.scene.session), codec.encode_ranges([(edit.ino["d"], edit.ino["d"] + 3)]))
+def an_allocation_of_numbers_in_use(edit: Editor) -> None:
+    edit.put(keys.inode_allocation(edit.scene.session), codec.encode_ranges([(edit.ino["d"], edit.ino["d"] + 3)]))
 
 
 @corrupts(36)
 def slice_numbers_of_nobody(edit: Editor) -> None:
-    edit.put(keys.slice_lease(edit.scene.session + 7), codec.encode_ranges([(1, 50)]))
+    edit.put(keys.slice_allocation(edit.scene.session + 7), codec.encode_ranges([(1, 50)]))
 
 
 @corrupts(18)

@@ -71,8 +71,8 @@ def _fill(world: World, scene: Scene) -> None:
     for path in ("d/big", "d/small", "d/twice", "d/copy", "e/x/y/deep", "d/gone", "d/sparse", "d/old"):
         above, _, name = path.rpartition("/")
         ino[path] = _ino(world.do(e.Create(ino[above], name.encode(), 0o640, 0, True, ROOT)))
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 100)).first
-    world.do(e.LeaseIds(e.LEASE_INODES, 100))
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 100)).first
+    world.do(e.AllocateIds(e.INODE_IDS, 100))
     disk = LocalDir(scene.objects)
     for number, path in enumerate(("d/big", "e/x/y/deep", "d/old", "d/gone")):
         _upload(disk, first + number, BIG)

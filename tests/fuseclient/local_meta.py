@@ -86,7 +86,7 @@ def _outcome(work: Coroutine[Any, Any, T]) -> T:
 
 
 class LocalMeta:
-    """MetaApi. `sent` are the requests; leases of slice numbers are not among them, and are always granted at once."""
+    """MetaApi. `sent` are the requests; allocations of slice numbers are not among them, and are always granted at once."""
 
     def __init__(self, settings_json: str = "{}", *, leases: bool = False) -> None:
         self.store = MemoryStore()
@@ -203,7 +203,7 @@ class LocalMeta:
         else:
             self.leader.streams.take(self._live, self._stream, frame)
             responses = self.hear()
-        if op == "lease_ids":
+        if op == "allocate_ids":
             self.session.take(responses)
             return future
         self.sent.append(request)
@@ -294,7 +294,7 @@ class LocalMeta:
 
     def foreign_write(self, ino: int, content: bytes, *, told: bool = True) -> None:
         """Another mount replaces what a file holds."""
-        number = self.apply(ops.LeaseIds(SLICES, 1), self.other).first
+        number = self.apply(ops.AllocateIds(SLICES, 1), self.other).first
         piece = pb.NewSlice(slice=number, size=len(content), len=len(content), data=content)
         self.foreign(setattr=pb.SetAttr(ino=ino, valid=8, size=0), told=told)
         self.foreign(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]), told=told)

@@ -16,7 +16,7 @@ from test_filesystem_names import answer
 from keelfs.base.errors import FsError
 from keelfs.client.operations import LockRange
 from keelfs.core import reads
-from keelfs.core.data import slice_leases
+from keelfs.core.data import slice_allocations
 from keelfs.core.model import Ino, Session
 from keelfs.metaserver.session import dormant
 from tests.waiting import until
@@ -40,7 +40,7 @@ async def test_closed_files_arrive_after_the_session_has_expired(both: Scene) ->
         await both.one.rename("d/tmp", "d/new")
         await both.one.write("d/old", b"short")
         await both.expire()
-        assert slice_leases.of_session(both.harness.server.store, session), "gc spares its objects"
+        assert slice_allocations.of_session(both.harness.server.store, session), "gc spares its objects"
         assert await both.two.read("d/new") is None
     await both.one.sync()
     assert (await both.two.read("d/new"), await both.two.read("d/old")) == (DATA, b"short")

@@ -493,12 +493,12 @@ async def test_close_is_bounded_when_the_server_is_away(service: FakeMeta) -> No
 # --- numbers and slices ---
 
 
-async def test_numbers_are_leased_ahead_and_given_out_once(service: FakeMeta, client: MetaClient) -> None:
+async def test_numbers_are_allocated_ahead_and_given_out_once(service: FakeMeta, client: MetaClient) -> None:
     leases: list[pb.Request] = []
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
         leases.append(request)
-        return pb.Response(id=request.id, first=1000 * len(leases), count=request.lease_ids.count)
+        return pb.Response(id=request.id, first=1000 * len(leases), count=request.allocate_ids.count)
 
     service.answer = lease
     ranges = IdRanges(client, 2, count=10, low_water=4)
@@ -508,16 +508,16 @@ async def test_numbers_are_leased_ahead_and_given_out_once(service: FakeMeta, cl
     asked = len(leases)
     assert ranges.take() == 2006
     await until(lambda: len(leases) == asked + 1)
-    assert (leases[0].lease_ids.kind, leases[0].lease_ids.count, leases[0].seq) == (2, 10, 1)
+    assert (leases[0].allocate_ids.kind, leases[0].allocate_ids.count, leases[0].seq) == (2, 10, 1)
     ranges.clear()
     assert ranges.take() is None
 
 
 async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMeta, client: MetaClient) -> None:
-    leases: list[pb.LeaseIds] = []
+    leases: list[pb.AllocateIds] = []
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
-        leases.append(request.lease_ids)
+        leases.append(request.allocate_ids)
         return pb.Response(id=request.id, first=1000 * len(leases), count=10)
 
     service.answer = lease

@@ -146,7 +146,7 @@ async def test_an_open_file_without_names_lives_through_a_restart_until_it_is_re
     await client.close()
 
 
-async def test_numbers_are_leased_from_the_real_counters(server: Server) -> None:
+async def test_numbers_are_allocated_from_the_real_counters(server: Server) -> None:
     await server.make_volume("data")
     client = await MetaClient.connect(VolumeUrl.parse(f"keel://{server.listen}/data"), "test")
     slices = [await client.slice_ids.next() for _ in range(5000)]

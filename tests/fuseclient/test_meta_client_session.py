@@ -293,7 +293,7 @@ async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
 async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_one() -> None:
     session = Session(FrameLimits())
     maybe_done = session.submit(mkdir(), change=True)
-    leased = session.submit(pb.Request(lease_ids=pb.LeaseIds(kind=2, count=10)), change=True)
+    allocated = session.submit(pb.Request(allocate_ids=pb.AllocateIds(kind=2, count=10)), change=True)
     read = session.submit(getattr_of(), change=False)
     session.next_frame()
     data = session.submit(pb.Request(commit_slices=pb.CommitSlices(ino=5)), change=True)
@@ -307,13 +307,13 @@ async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_
     frame = frame_of(session)
     assert frame is not None
     assert [(r.id, r.seq, r.WhichOneof("op")) for r in requests_of(frame)] == [
-        (2, 1, "lease_ids"),
+        (2, 1, "allocate_ids"),
         (3, 0, "getattr"),
         (7, 2, "rename"),
     ]
     assert requests_of(frame)[2].rename.name2 == b"b"
     session.take([pb.Response(id=7), pb.Response(id=2, count=10), pb.Response(id=3)])
-    assert [(await future).id for future in (leased, read, rename)] == [2, 3, 7]
+    assert [(await future).id for future in (allocated, read, rename)] == [2, 3, 7]
     assert (session.acked_seq, session.unanswered) == (2, 0)
 
 

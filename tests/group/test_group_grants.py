@@ -28,7 +28,7 @@ from tests.waiting import until
 
 async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Place]:
     """A block that is shared by one file in each directory, and the first file."""
-    number, size, inodes = (await admin.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first, 1000 * len(parents), []
+    number, size, inodes = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first, 1000 * len(parents), []
     for at, parent in enumerate(parents):
         inodes.append(ino_of(await admin.create(b"%d" % admin.seq, parent)))
         part = pb.NewSlice(slice=number, size=size, off=1000 * at, len=1000, joins=at > 0)

@@ -20,7 +20,7 @@ from keelfs.protos import meta_pb2, raft_pb2
 from tests.raft.faulty_disk import FaultyDisk
 
 HOUSEKEEPING = {
-    "lease_ids",
+    "allocate_ids",
     "finish_deletes",
     "note_reads",
     "reap",
@@ -186,12 +186,12 @@ async def test_operations_that_changed_nothing_are_marked() -> None:
     told.seq -= 1  # sent again, under the same seq
     told.change(create=create)
     told.change(rmdir=meta_pb2.RmDir(parent=root, name=b"none"))
-    told.change(lease_ids=meta_pb2.LeaseIds(kind=1, count=5))
+    told.change(allocate_ids=meta_pb2.AllocateIds(kind=1, count=5))
     assert [(one.op, one.errno, one.unchanged) for one in await told.told(start)] == [
         ("create", 0, False),
         ("create", 0, True),
         ("rmdir", 2, False),
-        ("lease_ids", 0, False),
+        ("allocate_ids", 0, False),
     ]
     assert [one.op for one in await told.told(start, done=True)] == ["create"]
 

@@ -29,7 +29,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.core.cluster import forks
-from keelfs.core.entry import LEASE_SLICES
+from keelfs.core.entry import SLICE_IDS
 from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
@@ -88,8 +88,8 @@ async def restored(file: Path, data: Path) -> AsyncIterator[Harness]:
 async def numbers(site: Harness) -> tuple[int, int, int]:
     """The first of COUNT slice numbers, an inode number and a session number."""
     peer = await site.peer()
-    leased = await peer.change(lease_ids=pb.LeaseIds(kind=LEASE_SLICES, count=COUNT))
-    return leased.first, ino_of(await peer.create(b"%d" % leased.first)), peer.attached.session
+    allocated = await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=COUNT))
+    return allocated.first, ino_of(await peer.create(b"%d" % allocated.first)), peer.attached.session
 
 
 def require_distinct(*used: tuple[int, int, int]) -> None:
@@ -116,7 +116,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
         used = [await numbers(site)]
     for name in ("a", "b"):
         async with restored(tmp_path / "monday", tmp_path / name) as site:
-            assert not (await ask(site, lambda client: client.status())).sessions  # their leased numbers may have been used
+            assert not (await ask(site, lambda client: client.status())).sessions  # their allocated numbers may have been used
             used.append(await numbers(site))
     shutil.copytree(tmp_path / "b", tmp_path / "survivor")
     await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
@@ -140,7 +140,7 @@ async def test_a_claim_skips_the_numbers_of_the_former_owner_without_any_luck(
     assert all(after - before > distances.APART // 2 for before, after in itertools.pairwise(firsts))
 
 
-async def test_a_copy_of_a_data_directory_leases_other_slices_than_the_original(tmp_path: Path) -> None:
+async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
     async with original(tmp_path):
         pass
     shutil.copytree(tmp_path / "first", tmp_path / "copy")

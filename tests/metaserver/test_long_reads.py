@@ -53,10 +53,10 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
         monkeypatch.setattr(module, name, 1)
     world, store = World(), LmdbStore.open(tmp_path / "state")
     files = [world.do(e.Create(world.root, b"%d" % number, 0o644, 0, True, e.ROOT)).inode.ino for number in range(4)]
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 3, ())).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 3, ())).first
     for number, ino in enumerate(files[1:], first):
         world.do(e.CommitSlices(ino, (e.NewSlice(0, 0, number, 9, 0, 9),), 0, False))
-    world.do(e.LeaseIds(e.LEASE_SLICES, 3, (first,)))
+    world.do(e.AllocateIds(e.SLICE_IDS, 3, (first,)))
     store.write(before := dict(world.txn.data), world.index, store.digest)
     store.renew()
     store.spool = spool.Spool(tmp_path, slices_in_use.OWNERS)

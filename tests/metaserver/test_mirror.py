@@ -325,7 +325,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
             return [one.slice for one in (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions]
 
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=2))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
         for number in (first, first + 1):  # the second one takes the place of the first
             piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=1 << 20, len=1 << 20)
             assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
@@ -364,7 +364,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
 
         peer = await source.peer()
         made = ino_of(await peer.create(b"f"))
-        await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=8))
+        await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=8))
         await equal(source, copy)
         with pytest.raises(grpc.aio.AioRpcError, match="credentials"):
             await stub.SetStore(changelog_pb2.SetStoreRequest(url="s3://key:secret@bucket"))

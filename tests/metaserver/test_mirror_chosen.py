@@ -40,7 +40,7 @@ class Site:
         self.copied: set[int] = set()
         self.looks = 0
         self.next = 1
-        self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))
+        self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000))
 
     def made(self, op: Any) -> Any:
         inode = self.world.do(op).inode
@@ -228,7 +228,7 @@ def test_a_pack_is_copied_once_if_any_of_its_files_is_chosen() -> None:
 
 def test_a_batch_brings_the_slices_of_its_chosen_files() -> None:
     site = Site()
-    first = site.world.do(e.LeaseIds(e.LEASE_INODES, 3)).first
+    first = site.world.do(e.AllocateIds(e.INODE_IDS, 3)).first
     places = enumerate(zip((site.world.root, site.chosen, site.chosen), NAMES, strict=True))
     files = [
         e.NewFile(parent, 0o644, 0, None, None, None, name, first + at, 0, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))

@@ -60,7 +60,7 @@ class Source:
         return site_loss.best_cover(self.mirrors.described(), volume).lacks_s
 
     def write(self):
-        self.apply(ops.LeaseIds(ops.LEASE_INODES, 1))
+        self.apply(ops.AllocateIds(ops.INODE_IDS, 1))
 
     async def hear(self, name="m", behind=0):
         """A mirror that lacks the last `behind` entries, one a second."""

@@ -28,7 +28,7 @@ async def mkdir(peer, name, parent=0):
 
 async def write(peer, name, size, parent=0):
     ino = ino_of(await peer.create(name, parent=parent))
-    number = (await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=1))).first
+    number = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
     piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=size, len=size)
     return await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
 

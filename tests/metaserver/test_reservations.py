@@ -35,8 +35,8 @@ class Stage:
         self.folder = self.world.do(ops.MkDir(self.world.root, b"d", 0o755, 0, ROOT)).inode.ino
         self.files = [self.world.do(ops.Create(self.folder, name, 0o644, 0, True, ROOT)).inode.ino for name in (b"a", b"b")]
         self.sizes = [0, 0]
-        lease = ops.LeaseIds(ops.LEASE_SLICES, 10_000)
-        self.slices = [self.world.apply(Item(session, 0, 0, lease))[0].first for session in self.sessions]
+        allocation = ops.AllocateIds(ops.SLICE_IDS, 10_000)
+        self.slices = [self.world.apply(Item(session, 0, 0, allocation))[0].first for session in self.sessions]
         self.seq = 1_000
         self.set_limit(limit)
         self.held: list[dict[int, int]] = [{}, {}]

@@ -17,8 +17,8 @@ from keelfs.protos import meta_pb2 as pb
 
 async def batch(peer: Peer, *parents: int, **fields: Any) -> pb.CreateFiles:
     """A file `new` in each directory. They share a pack."""
-    ino = (await peer.change(lease_ids=pb.LeaseIds(kind=ops.LEASE_INODES, count=len(parents)))).first
-    pack = (await peer.change(lease_ids=pb.LeaseIds(kind=ops.LEASE_SLICES, count=1))).first
+    ino = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=len(parents)))).first
+    pack = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.SLICE_IDS, count=1))).first
     made = pb.CreateFiles()
     for at, parent in enumerate(parents):
         data = pb.NewSlice(slice=pack, size=9, off=3 * at, len=3, joins=at > 0)

@@ -35,7 +35,7 @@ class CloneBench(Bench):
         self.clones = self.leader_state()
         self.root = self.volume.root
         self.top = (await self.change(self.session, ops.MkDir(self.root, b"src", 0o755, 0, ROOT))).inode.ino
-        slices = (await self.change(self.session, ops.LeaseIds(ops.LEASE_SLICES, 100))).first
+        slices = (await self.change(self.session, ops.AllocateIds(ops.SLICE_IDS, 100))).first
         self.files = []
         for n in range(files):
             made = await self.change(self.session, ops.Create(self.top, b"f%d" % n, 0o644, 0, True, ROOT))

@@ -180,11 +180,12 @@ async def test_a_removed_directory_is_reaped_too():
 async def test_a_large_file_goes_in_steps_and_is_closed_to_all_meanwhile():
     async with running(grace=True) as parts:
         ino = await make(parts, b"f")
-        lease = await parts.bench.change(parts.session, ops.LeaseIds(ops.LEASE_SLICES, 1000))
+        allocation = await parts.bench.change(parts.session, ops.AllocateIds(ops.SLICE_IDS, 1000))
         count = CHUNKS_PER_REAP + 10
         for start in range(0, count, 100):
             pieces = tuple(
-                ops.NewSlice(chunk, 0, lease.first + chunk, 4096, 0, 4096) for chunk in range(start, min(start + 100, count))
+                ops.NewSlice(chunk, 0, allocation.first + chunk, 4096, 0, 4096)
+                for chunk in range(start, min(start + 100, count))
             )
             assert not (await parts.bench.change(parts.session, ops.CommitSlices(ino, pieces, 0, False))).errno
         await unlink(parts, b"f")

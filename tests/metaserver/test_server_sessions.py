@@ -93,7 +93,7 @@ async def test_expiry_is_logged_and_told():
         sessions.resume(live.id, live.secret, live.volume)
     assert reads.session(bench.store, live.id).dormant
     assert reads.session(bench.store, other.id) is not None
-    assert (await bench.change(live.id, ops.LeaseIds(1, 1))).errno
+    assert (await bench.change(live.id, ops.AllocateIds(1, 1))).errno
 
 
 async def test_a_session_that_cannot_be_closed_stays_and_is_tried_again():

@@ -131,14 +131,14 @@ async def test_inline_slices_come_back_with_open(tmp_path):
     async with serving(tmp_path) as harness:
         peer = await harness.peer()
         ino = ino_of(await peer.create(b"f"))
-        lease = await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=10))
-        assert lease.count == 10
-        piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=lease.first, size=5, len=5, data=b"hello")
+        allocation = await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=10))
+        assert allocation.count == 10
+        piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=allocation.first, size=5, len=5, data=b"hello")
         done = await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))
         assert ATTR.unpack(done.attr)[1:3] == (5, 8)
         opened = await peer.read(open=meta_pb2.Open(ino=ino, want_slices=True))
-        assert [(e.pos, e.len, e.slice, e.inline) for e in opened.extents] == [(0, 5, lease.first, True)]
-        assert [(d.slice, d.data) for d in opened.inline_data] == [(lease.first, b"hello")]
+        assert [(e.pos, e.len, e.slice, e.inline) for e in opened.extents] == [(0, 5, allocation.first, True)]
+        assert [(d.slice, d.data) for d in opened.inline_data] == [(allocation.first, b"hello")]
         read = await peer.read(read_slices=meta_pb2.ReadSlices(ino=ino, first_chunk=0, chunks=64))
         assert list(read.extents) == list(opened.extents)
 
@@ -202,7 +202,7 @@ async def test_an_open_file_lives_until_it_is_released(tmp_path):
         assert not (await a.unlink(b"f")).errno
         await a.ask([meta_pb2.Request(statfs=meta_pb2.StatFs(ino=a.root))], released=[ino])
         for _ in range(3):  # entries that give the reaper every chance
-            await a.change(lease_ids=meta_pb2.LeaseIds(kind=1, count=1))
+            await a.change(allocate_ids=meta_pb2.AllocateIds(kind=1, count=1))
         assert not (await b.read(getattr=meta_pb2.GetAttr(ino=ino))).errno
         await b.send(meta_pb2.ClientFrame(released=[ino]))
         await _gone(b, ino)
@@ -325,8 +325,8 @@ async def test_refusals_leave_the_stream_and_the_state_alone(tmp_path):
             ({"setxattr": meta_pb2.SetXattr(ino=ino, name=b"user.a", value=bytes(65537))}, errno.E2BIG),
             ({"setxattr": meta_pb2.SetXattr(ino=ino, name=b"user." + b"a" * 251, value=b"")}, errno.ERANGE),
             ({"commit_slices": meta_pb2.CommitSlices(ino=ino, slices=slices)}, errno.E2BIG),
-            ({"lease_ids": meta_pb2.LeaseIds(kind=1, count=0)}, errno.EINVAL),
-            ({"lease_ids": meta_pb2.LeaseIds(kind=1, count=1 << 31)}, errno.EINVAL),
+            ({"allocate_ids": meta_pb2.AllocateIds(kind=1, count=0)}, errno.EINVAL),
+            ({"allocate_ids": meta_pb2.AllocateIds(kind=1, count=1 << 31)}, errno.EINVAL),
             ({"finish_deletes": meta_pb2.FinishDeletes(slices=range(4097))}, errno.E2BIG),
             ({"unlink": meta_pb2.Unlink(parent=2**64 - 1, name=b"x")}, errno.ENOENT),
         ]
@@ -367,7 +367,7 @@ async def test_deleted_slices_are_claimed_once_and_finished(tmp_path):
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
         peer, other = await harness.peer(), await harness.peer()
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=1))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=1))).first
         piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=first, size=1 << 20, len=1 << 20)
         assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
         await peer.unlink(b"f")

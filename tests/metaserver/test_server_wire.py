@@ -51,7 +51,7 @@ OPS = {
     ),
     "setxattr": (ops.SetXattr, {"ino": U64, "name": NAME, "value": NAME, "flags": U32, "cred": CRED, "checked": CHECKED}),
     "removexattr": (ops.RemoveXattr, {"ino": U64, "name": NAME, "cred": CRED, "checked": CHECKED}),
-    "lease_ids": (ops.LeaseIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
+    "allocate_ids": (ops.AllocateIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
     "finish_deletes": (ops.FinishDeletes, {"slices": st.lists(U64, max_size=5).map(tuple)}),
     "set_lock": (
         ops.SetLock,

@@ -106,7 +106,7 @@ HARMLESS: dict[str, Callable[[There], list[Any]]] = {
 }
 
 #: Operations that name only what the session itself was given.
-OWN = {"lease_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "report_owner", "list_removed"}
+OWN = {"allocate_ids", "cancel_lock", "slice_urls", "probe_store", "join_group", "report_owner", "list_removed"}
 
 
 def test_the_tables_know_every_operation() -> None:
@@ -124,7 +124,7 @@ async def fill(other: Peer, own: Peer) -> There:
     link = ino_of(await other.change(symlink=pb.SymLink(parent=other.root, name=b"link", target=b"secret")))
     ino_of(await other.change(mkdir=pb.MkDir(parent=other.root, name=b"dir", mode=0o755)))
     assert not (await other.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=b"secret"))).errno
-    deleted = (await other.change(lease_ids=pb.LeaseIds(kind=2, count=10))).first
+    deleted = (await other.change(allocate_ids=pb.AllocateIds(kind=2, count=10))).first
     ino = ino_of(await other.create(b"gone"))
     for number in (deleted, deleted + 1):  # the second takes the place of the first
         slices = [pb.NewSlice(slice=number, size=4096, len=4096)]

@@ -62,8 +62,8 @@ def test_every_number_has_an_answer(kind: str) -> None:
     refused = done = 0
     for _ in range(ROUNDS // 20):
         world = World('{"inline_bytes": 4096}')
-        for kept in (e.LEASE_INODES, e.LEASE_SLICES):
-            world.do(e.LeaseIds(kept, 300))
+        for kept in (e.INODE_IDS, e.SLICE_IDS):
+            world.do(e.AllocateIds(kept, 300))
         file = world.do(e.Create(world.root, b"f", 0o644, 0, True, _ROOT)).inode
         assert file is not None
         world.do(e.MkDir(world.root, b"d", 0o755, 0, _ROOT))

@@ -28,19 +28,19 @@ _PARTS_MAX: Final = 256
 def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
     """Merge all parts of the answer. Raises ClientError if one is missing, because its objects would look like garbage."""
     used, pending = SliceSet(), SliceSet()
-    leased: list[tuple[int, int]] = []
+    allocated: list[tuple[int, int]] = []
     state: tuple[int, int] | None = None
     ended = False
     for piece in pieces:
-        if ended or state not in (None, (piece.index, piece.next_slice)) or len(piece.leased) % 2:
+        if ended or state not in (None, (piece.index, piece.next_slice)) or len(piece.allocated) % 2:
             raise ClientError("the server's answer is inconsistent; nothing was removed")
         state, ended = (piece.index, piece.next_slice), piece.end
         used.update(piece.used)
         pending.update(piece.pending_deletions)
-        leased += list(pairwise(piece.leased))[::2]
+        allocated += list(pairwise(piece.allocated))[::2]
     if state is None or not ended:
         raise ClientError("the server's answer ended early; nothing was removed. Try again")
-    return Needed(used, pending, sorted(leased), state[1])
+    return Needed(used, pending, sorted(allocated), state[1])
 
 
 def find(

@@ -1,7 +1,7 @@
 """The store of the state machine in a mount: the metadata that its leases cover, in memory.
 
 The state machine reads more than a mount knows. What has no meaning here is fixed: every inode and slice number counts as
-leased to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers,
+allocated to the session, because the mount takes them from its ranges. What only the servers use is dropped: used numbers,
 orphans, digests and the delete queue.
 """
 
@@ -17,8 +17,8 @@ from keelfs.core.model import Inode
 
 _ANY_NUMBER: Final = codec.encode_ranges([(1, 1 << 62)])
 _FIXED: Final = {
-    keys.LEASE[0]: _ANY_NUMBER,
-    keys.SLICE_LEASE[0]: _ANY_NUMBER,
+    keys.INODE_ALLOCATION[0]: _ANY_NUMBER,
+    keys.SLICE_ALLOCATION[0]: _ANY_NUMBER,
     keys.SLICE_USES[0]: None,
     keys.ORPHAN[0]: None,
     keys.DELETE_QUEUE[0]: None,

@@ -382,7 +382,7 @@ class Router:
             reads = request.note_reads
             self.state.apply(NoteReads(tuple(map(Ino, reads.inodes)), reads.atime_ns), self._link.time.now_ns())
         # A caller that waits for a lock needs the request's seq at once. It has waited for the journal itself.
-        only_takes_numbers = kind == "lease_ids" and not request.lease_ids.returned
+        only_takes_numbers = kind == "allocate_ids" and not request.allocate_ids.returned
         if kind in _INDEPENDENT or only_takes_numbers or (kind == "set_lock" and request.set_lock.wait):
             answer = self._link.sender.send(request, change=True)
         else:

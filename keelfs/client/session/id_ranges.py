@@ -1,8 +1,8 @@
-"""Inode and slice numbers, leased from the metadata service in ranges so that taking one seldom waits.
+"""Inode and slice numbers, which the metadata service allocates in ranges, so that taking one seldom waits.
 
-Each number is issued once. A range belongs to the session that leased it: when the session ends, `clear` drops the rest. A
+Each number is issued once. A range belongs to the session that requested it: when the session ends, `clear` drops the rest. A
 slice number is settled once the slice is committed or never will be. When all numbers of a range are settled, it is returned
-with the next lease. The service then knows that any uncommitted objects left in that range are garbage.
+with the next allocation. The service then knows that any uncommitted objects left in that range are garbage.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ class IdRanges:
         self._low_water = low_water
         self._ranges: deque[range] = deque()
         self._left = 0
-        self._lease: asyncio.Future[pb.Response] | None = None
+        self._allocation: asyncio.Future[pb.Response] | None = None
         self._firsts: list[int] = []  # of slice ranges with numbers that are not settled, ascending
         self._unsettled: dict[int, int] = {}  # first -> how many
         self._returned: list[int] = []
 
     def take(self, *, checkable: bool = False) -> int | None:
-        """Return a number never issued before, or None if there is none right now (a lease is then under way).
+        """Return a number never issued before, or None if there is none right now (an allocation is then under way).
         `checkable`: for a copy that the leader is to check."""
         while (number := self._take_any()) is not None and self._kind == SLICES and is_checkable(number) != checkable:
             self.settled(number)
         return number
 
     def _take_any(self) -> int | None:
-        if self._left <= self._low_water and self._lease is None:
-            self._begin_lease()
+        if self._left <= self._low_water and self._allocation is None:
+            self._request_range()
         if not self._left:
             return None
         first = self._ranges[0]
@@ -61,15 +61,15 @@ class IdRanges:
         return number
 
     async def next(self, *, checkable: bool = False) -> int:
-        """Return a number never issued before, waiting for a lease if necessary. Raises FsError if none can be leased."""
+        """Return a number never issued before, waiting for an allocation if necessary. Raises FsError if none can be allocated."""
         while (number := self.take(checkable=checkable)) is None:
             await self.available()
         return number
 
     async def available(self) -> None:
-        """After `take` has returned None: wait for the lease that is under way. Raises FsError if it fails."""
-        if self._lease is not None:
-            await _answered(self._lease)
+        """After `take` has returned None: wait for the allocation that is under way. Raises FsError if it fails."""
+        if self._allocation is not None:
+            await _answered(self._allocation)
 
     def settled(self, number: int) -> None:
         """The slice is committed, or will never be."""
@@ -98,22 +98,22 @@ class IdRanges:
         self._unsettled.clear()
         self._returned.clear()
         self._left = 0
-        self._lease = None
+        self._allocation = None
 
-    def _begin_lease(self) -> None:
+    def _request_range(self) -> None:
         returned, self._returned = self._returned[:_RETURNED_MAX], self._returned[_RETURNED_MAX:]
-        wanted = pb.LeaseIds(kind=self._kind, count=self._count, returned=returned)
-        lease = self._client.change(pb.Request(lease_ids=wanted))
-        self._lease = lease
-        lease.add_done_callback(self._leased)
+        wanted = pb.AllocateIds(kind=self._kind, count=self._count, returned=returned)
+        allocation = self._client.change(pb.Request(allocate_ids=wanted))
+        self._allocation = allocation
+        allocation.add_done_callback(self._on_allocated)
 
-    def _leased(self, lease: asyncio.Future[pb.Response]) -> None:
-        current = lease is self._lease
+    def _on_allocated(self, allocation: asyncio.Future[pb.Response]) -> None:
+        current = allocation is self._allocation
         if current:
-            self._lease = None
-        if lease.cancelled() or lease.exception() is not None or not current:
+            self._allocation = None
+        if allocation.cancelled() or allocation.exception() is not None or not current:
             return
-        response = lease.result()
+        response = allocation.result()
         if response.count:
             self._ranges.append(range(response.first, response.first + response.count))
             self._left += response.count
@@ -123,8 +123,8 @@ class IdRanges:
                 self.skip_to(self.floor)  # a repeated request gets its first answer
 
 
-async def _answered(lease: asyncio.Future[pb.Response]) -> None:
-    """Wait for a shared lease. Cancelling one waiter does not cancel the lease for the others."""
-    await asyncio.wait([lease])
-    if not lease.result().count:
-        raise FsError(errno.EIO, "the metadata service leased no numbers")
+async def _answered(allocation: asyncio.Future[pb.Response]) -> None:
+    """Wait for an allocation that others await too. Cancelling one waiter does not cancel it for the others."""
+    await asyncio.wait([allocation])
+    if not allocation.result().count:
+        raise FsError(errno.EIO, "the metadata service allocated no numbers")

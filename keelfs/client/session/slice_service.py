@@ -43,7 +43,7 @@ class MetaSliceService:
         self._reservation = reservation
 
     async def new_slice_id(self, *, checkable: bool = False) -> int:
-        """Return a number never used before. It comes from a range leased in advance, so this seldom waits."""
+        """Return a number never used before. It comes from a range allocated in advance, so this seldom waits."""
         return await self._client.slice_ids.next(checkable=checkable)
 
     def settled(self, slice_id: int) -> None:

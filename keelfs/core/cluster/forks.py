@@ -27,7 +27,7 @@ FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
 
 def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
-    """A fork also closes all sessions: their mounts may have used more of their leased numbers than this state knows."""
+    """A fork also closes all sessions: their mounts may have used more of their allocated numbers than this state knows."""
     if not op.is_fork:
         # A Raft group has only a part of the numbers. A restart must skip as many of its own as a single group would.
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))
@@ -57,7 +57,7 @@ def raise_counters(txn: WriteTxn, distance: int) -> None:
 
 
 def raise_slices(txn: WriteTxn, floor: int) -> None:
-    """Lease no slice number below `floor` any more."""
+    """Allocate no slice number below `floor` any more."""
     _add(txn, keys.NEXT_SLICE, max(min(floor, FLOOR_MAX) - numbers.counter(txn, keys.NEXT_SLICE), 0))
 
 

@@ -1,8 +1,8 @@
-"""Which of its leased slice numbers a session has used, and which of its packs it may still join (invariants I12, I36).
+"""Which of its allocated slice numbers a session has used, and which of its packs it may still join (invariants I12, I36).
 
 The state does not record the first owner of a slice. If a number entered two files as new, removing one would delete the data
-of the other. So each leased range is divided into pages, with one bit per number. A page exists from its first use until the
-lease ends.
+of the other. So each allocated range is divided into pages, with one bit per number. A page exists from its first use until the
+allocation ends.
 
 A pack is open while its end is unused. A join must take bytes beyond all earlier ones, so it cannot regain those of another
 file.
@@ -36,7 +36,7 @@ class Use(NamedTuple):
 
 
 def page_of(number: int, first: int, last: int) -> int:
-    """The last number of the page that has `number`, in the leased range from `first` to `last`."""
+    """The last number of the page that has `number`, in the allocated range from `first` to `last`."""
     return min(first + ((number - first) | (PAGE - 1)), last)
 
 
@@ -53,7 +53,7 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
     if page is None:
         page = _HEAD.pack(codec.VERSION, session, b"")
     elif session_of(page) != session:
-        raise CorruptState(f"slice {number} is leased to session {session}, but its page belongs to another one")
+        raise CorruptState(f"slice {number} is allocated to session {session}, but its page belongs to another one")
     if joins:
         at = _find(page, number)
         if at < 0 or (pack := _PACK.unpack_from(page, at))[1] != size or pack[2] > start:
@@ -94,7 +94,7 @@ def close_packs(txn: WriteTxn, deleted: set[int]) -> None:
 
 
 def forget(txn: WriteTxn, first: int, last: int) -> None:
-    """Delete the pages of a range whose lease ends."""
+    """Delete the pages of a range whose allocation ends."""
     end = keys.slice_uses(last)
     pages = txn.scan(keys.SLICE_USES, keys.slice_uses(max(first - 1, 0)))
     for key, _ in list(takewhile(lambda pair: pair[0] <= end, pages)):

@@ -49,7 +49,7 @@ RULES: Final[dict[int, str]] = {
     15: "A counter is above every number that it has assigned.",
     16: "Data of a session belongs to an open or dormant session of an existing volume, and acknowledged results are "
     "deleted, unless it is closing.",
-    17: "Leased inode numbers are unused, and leased once, to an open session (0 = the service).",
+    17: "Allocated inode numbers are unused, and allocated once, to an open session (0 = the service).",
     18: "Attributes belong to an inode, which has the total length of names, and of names and values; ACLs count in both.",
     19: "Exactly the symbolic links have a target, and its length is their size.",
     20: "A volume is found by its name, and has its own root; only a volume that is being loaded has a progress record.",
@@ -67,7 +67,7 @@ RULES: Final[dict[int, str]] = {
     33: "The trash is `.trash` in its volume's root, with hours and owners' directories; a volume with trash days has one.",
     34: "An owner's directory in the trash has removed inodes, named by old directory, inode number and old name.",
     35: "Exactly the directories with nlink above 0 and no name, except roots, are trees that are being removed.",
-    36: "A slice number is leased once, in ascending ranges, to an open session (0 = the service). "
+    36: "A slice number is allocated once, in ascending ranges, to an open session (0 = the service). "
     "Pages of used numbers belong to such a range.",
     38: "An unfinished clone has a top without a parent, in an existing volume, and reserved numbers of its own.",
     40: "No mirror of this cluster has reported an index or a time after the newest entry.",

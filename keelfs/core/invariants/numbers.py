@@ -1,4 +1,4 @@
-"""Counters and leased numbers: I15, I17 and I36. No number is assigned twice."""
+"""Counters and allocated numbers: I15, I17 and I36. No number is assigned twice."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from keelfs.core import codec, keys
-from keelfs.core.data import slice_leases, slice_uses
+from keelfs.core.data import slice_allocations, slice_uses
 from keelfs.core.invariants.state import State, Violation
 
 
 def check(state: State) -> Iterator[Violation]:
     table = state.inodes
-    leases = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.LEASE)}
-    spans = sorted(one for ranges in leases.values() for one in ranges)
+    allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.INODE_ALLOCATION)}
+    spans = sorted(one for ranges in allocations.values() for one in ranges)
     loads = [codec.decode_load(value) for _, value in state.pairs(keys.LOAD)]
     kept = max((load.first_ino + load.nodes_max - 1 for load in loads), default=0)
     kept = max(kept, max((keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)), default=0))
@@ -25,8 +25,8 @@ def check(state: State) -> Iterator[Violation]:
     for key, _ in state.pairs(keys.COUNTER):
         if key not in keys.FIRST_NUMBER:
             yield Violation(15, f"counter {key!r} is not known")
-    yield from _leases(state, leases, spans)
-    yield from _slice_leases(state)
+    yield from _inode_allocations(state, allocations, spans)
+    yield from _slice_allocations(state)
 
 
 def above(state: State, key: bytes, highest: int) -> Iterator[Violation]:
@@ -37,33 +37,35 @@ def above(state: State, key: bytes, highest: int) -> Iterator[Violation]:
         yield Violation(15, f"counter {key!r} would give {following}, {highest} is in use")
 
 
-def _leases(state: State, leases: dict[int, list[tuple[int, int]]], spans: list[tuple[int, int]]) -> Iterator[Violation]:
+def _inode_allocations(
+    state: State, allocations: dict[int, list[tuple[int, int]]], spans: list[tuple[int, int]]
+) -> Iterator[Violation]:
     table = state.inodes
     for before, after in pairwise(spans):
         if before[1] >= after[0]:
-            yield Violation(17, f"inode numbers {before} and {after} are leased twice")
-    for number, ranges in leases.items():
+            yield Violation(17, f"inode numbers {before} and {after} are allocated twice")
+    for number, ranges in allocations.items():
         if number and number not in state.sessions:
-            yield Violation(17, f"session {number} has a lease and is not open")
+            yield Violation(17, f"session {number} has an allocation and is not open")
         for first, last in ranges:
             row = table.first_from(first)
             if first > last or (row < len(table) and table.number[row] <= last):
-                yield Violation(17, f"inode numbers {first}..{last} are leased and in use, or none")
+                yield Violation(17, f"inode numbers {first}..{last} are allocated and in use, or none")
 
 
-def _slice_leases(state: State) -> Iterator[Violation]:
-    leases = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_LEASE)}
-    spans = sorted(one for ranges in leases.values() for one in ranges)
+def _slice_allocations(state: State) -> Iterator[Violation]:
+    allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
+    spans = sorted(one for ranges in allocations.values() for one in ranges)
     yield from above(state, keys.NEXT_SLICE, spans[-1][1] if spans else 0)
     for before, after in pairwise(spans):
         if before[1] >= after[0]:
-            yield Violation(36, f"slice numbers {before} and {after} are leased twice")
-    for number, ranges in leases.items():
+            yield Violation(36, f"slice numbers {before} and {after} are allocated twice")
+    for number, ranges in allocations.items():
         if (number and number not in state.sessions) or not ranges:
-            yield Violation(36, f"session {number} has a lease of slice numbers {ranges} and is not open, or needs none")
+            yield Violation(36, f"session {number} has an allocation of slice numbers {ranges} and is not open, or needs none")
         if ranges != sorted(ranges) or any(first > last for first, last in ranges):
             yield Violation(36, f"the slice numbers of session {number} are not in order: {ranges}")
     for key, page in state.pairs(keys.SLICE_USES):
         number, last = slice_uses.session_of(page), keys.number_at(key)
-        if not slice_leases.has_page(leases.get(number, ()), last):
-            yield Violation(36, f"session {number} has a page of used slice numbers up to {last}, and no lease for it")
+        if not slice_allocations.has_page(allocations.get(number, ()), last):
+            yield Violation(36, f"session {number} has a page of used slice numbers up to {last}, and no allocation for it")

@@ -1,6 +1,6 @@
 """commit_slices: add written data to a file. Result: inode.
 
-The slices are written over the file in order. Their numbers are leased to the session (EINVAL for a number that is not, or that
+The slices are written over the file in order. Their numbers are allocated to the session (EINVAL for a number that is not, or that
 was committed elsewhere), and their objects are durable. One slice may supply several ranges
 of a chunk, because small writes share an object. Slice 0 makes a hole; a hole also extends the file to its end. Orphans accept
 writes, since a client has them open. Immutable files do not (EPERM), even through descriptors opened before.
@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import keys
 from keelfs.core.context import Context, load_for
-from keelfs.core.data import digests, encoding, extents, slice_leases
+from keelfs.core.data import digests, encoding, extents, slice_allocations
 from keelfs.core.data.extents import Held
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
 from keelfs.core.data.slice_uses import Use
@@ -78,7 +78,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     settings = ctx.accounting.settings(inode.volume)
     require_inline_limits(txn, op.slices, inode.volume, settings, op.spills)
     try:
-        pages = slice_leases.prepare(txn, ctx.session, new) if new else {}
+        pages = slice_allocations.prepare(txn, ctx.session, new) if new else {}
     except FsError:
         rest = _without_repeated(txn, ctx, inode, op.slices)
         if op.append or len(rest) == len(op.slices):
@@ -86,7 +86,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         return apply(txn, ctx, replace(op, slices=rest))
     for one in op.slices if settings.slices_min else ():
         if one.slice and not (one.joins or one.data):
-            slice_leases.require_in_store(settings, one.slice)
+            slice_allocations.require_in_store(settings, one.slice)
     slices = _moved_to_end(op.slices, inode.size) if op.append else op.slices
     if op.extends and any(one.chunk * CHUNK_BYTES + one.pos < inode.size for one in slices):
         raise FsError(errno.EPERM, f"only appends are allowed, and inode {inode.ino} has {inode.size} bytes already")
@@ -102,7 +102,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     for one in slices:
         if one.digests and one.slice and not (one.joins or one.data):
             digests.keep(txn, inode.volume, one.slice, one.size, one.digests)
-    slice_leases.write(txn, pages)
+    slice_allocations.write(txn, pages)
     if gained or laid.freed:
         share(txn, gained)
         release(txn, ctx, inode.volume, laid.freed)
@@ -115,11 +115,11 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
     """A client that has given up waiting for a commit sends its slices again, perhaps with further ones. Leave out those that
     their chunks have already, and the holes before them."""
-    leased = slice_leases.of_session(txn, ctx.session)
+    allocated = slice_allocations.of_session(txn, ctx.session)
     held = {index: extents.numbers(value) for index, value in _chunks(txn, inode, slices).items()}
     rest: list[NewSlice] = []
     for new in slices:
-        is_own = not new.joins and slice_leases.range_of(leased, new.slice) is not None
+        is_own = not new.joins and slice_allocations.range_of(allocated, new.slice) is not None
         if is_own and new.slice in held[new.chunk]:
             rest = [one for one in rest if one.slice]
         else:

@@ -19,7 +19,7 @@ import hashlib
 from typing import Final
 
 from keelfs.core.context import Context, load_for
-from keelfs.core.data import digests, extents, slice_leases
+from keelfs.core.data import digests, extents, slice_allocations
 from keelfs.core.data.slice_uses import Use
 from keelfs.core.data.slices import chunk_at, put_chunk, release
 from keelfs.core.entry import CompactChunk, Result
@@ -42,8 +42,8 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
     if op.fills and op.chunk * CHUNK_BYTES + end > inode.size:
         raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
     row = _laid(old, op)
-    slice_leases.require_in_store(ctx.accounting.settings(inode.volume), op.slice)
-    pages = slice_leases.prepare(txn, ctx.session, [Use(op.slice)])
+    slice_allocations.require_in_store(ctx.accounting.settings(inode.volume), op.slice)
+    pages = slice_allocations.prepare(txn, ctx.session, [Use(op.slice)])
     after = extents.replace(value, start, end, row)
     if len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")
@@ -55,7 +55,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
         contents.write(txn, ctx, written)
     else:
         contents.credit(txn, ctx, inode, more)
-    slice_leases.write(txn, pages)
+    slice_allocations.write(txn, pages)
     digests.keep(txn, inode.volume, op.slice, sum(length for _, length in op.ranges), op.digests)
     release(txn, ctx, inode.volume, after.freed)
     put_chunk(txn, inode, op.chunk, after.value)

@@ -2,7 +2,7 @@
 
 Each file is as a create (exclusive), a commit of its data, a chown, a chmod and a utimens. Files with the same directory, modes
 and owners have the same *shape*. The rules of those operations decide each shape once. Directories, accounts and the records of
-leased numbers are written once.
+allocated numbers are written once.
 
 E2BIG if the shapes are too much work together: send fewer files at a time.
 """
@@ -17,7 +17,7 @@ from typing import Final
 
 from keelfs.core import keys
 from keelfs.core.context import Context, journal_time
-from keelfs.core.data import digests, extents, slice_leases, slices
+from keelfs.core.data import digests, extents, slice_allocations, slices
 from keelfs.core.data.slice_uses import Use, merged
 from keelfs.core.entry import CreateFiles, NewFile, NewSlice, Result, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
@@ -63,7 +63,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CreateFiles) -> Result:
     buffer = WriteBuffer(txn)
     batch = _Batch(buffer, ctx, op)
     shapes = [batch.shape_of(file) for file in op.files]
-    inode_creation.use_leased(buffer, ctx.session, [file.ino for file in op.files])
+    inode_creation.use_allocated(buffer, ctx.session, [file.ino for file in op.files])
     for file, shape in zip(op.files, shapes, strict=True):
         batch.add(file, shape)
     return batch.finish()
@@ -153,7 +153,7 @@ class _Batch:
             commit_slices.require_inline_limits(txn, (data,), volume, self._ctx.accounting.settings(volume), self._op.spills)
             txn.put(keys.inline(data.slice), data.data)
         elif not data.joins:
-            slice_leases.require_in_store(self._ctx.accounting.settings(volume), data.slice)
+            slice_allocations.require_in_store(self._ctx.accounting.settings(volume), data.slice)
             digests.keep(txn, volume, data.slice, data.size, data.digests)
         value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
         txn.put(keys.chunk(ino, 0), value)
@@ -163,7 +163,7 @@ class _Batch:
         txn, ctx, accounting, last = self._txn, self._ctx, self._ctx.accounting, self._files[-1]
         if self._uses:
             self._uses.sort()  # a pack has the files in the order of their closes, not of their creates
-            slice_leases.write(txn, slice_leases.prepare(txn, ctx.session, merged(self._uses)))
+            slice_allocations.write(txn, slice_allocations.prepare(txn, ctx.session, merged(self._uses)))
         for pack, count in Counter([use.slice for use in self._uses if use.joins]).items():
             slices.add_owners(txn, pack, count)
         costs = [(shape.final, Cost(sum(shape.sizes), len(shape.sizes))) for shape in self._shapes.values()]

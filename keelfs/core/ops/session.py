@@ -1,4 +1,4 @@
-"""open_session and close_session: register a client, and delete it with its results, leases and locks.
+"""open_session and close_session: register a client, and delete it with its results, allocations and locks.
 
 A session that expires becomes dormant instead: it loses its locks, and nothing that it sends is applied. It keeps its results,
 and its inode and slice numbers, so `keelfs gc` spares its objects. If its client comes back, it wakes the session and sends its

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 
 from keelfs.core import codec, keys
-from keelfs.core.data import slice_leases, slice_uses
+from keelfs.core.data import slice_allocations, slice_uses
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.lock import locks
@@ -34,18 +34,18 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         number = keys.number_at(key)
         if number not in whole or keys.number_at(key, 9) <= acked[number].seq:
             planned.delete(key)
-    _repair_leases(planned, state, whole)
-    _repair_slice_leases(planned, state, whole, notes)
+    _repair_inode_allocations(planned, state, whole)
+    _repair_slice_allocations(planned, state, whole, notes)
     _repair_locks(planned, state, {number for number in whole if not 0 < acked[number].dormant < CLOSING}, notes)
 
 
-def _repair_leases(planned: PlannedChanges, state: State, whole: set[int]) -> None:
-    """Remove leased ranges that overlap, are in use or belong to no session. Their numbers are never assigned again."""
+def _repair_inode_allocations(planned: PlannedChanges, state: State, whole: set[int]) -> None:
+    """Remove allocated ranges that overlap, are in use or belong to no session. Their numbers are never assigned again."""
     table = state.inodes
     last_taken = 0
-    leases = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.LEASE)}
-    held = [(first, last, number) for number, ranges in leases.items() for first, last in ranges]
-    kept: dict[int, list[tuple[int, int]]] = {number: [] for number in leases}
+    allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.INODE_ALLOCATION)}
+    held = [(first, last, number) for number, ranges in allocations.items() for first, last in ranges]
+    kept: dict[int, list[tuple[int, int]]] = {number: [] for number in allocations}
     for first, last, number in sorted(held):
         row = table.first_from(first)
         in_use = row < len(table) and table.number[row] <= last
@@ -53,33 +53,35 @@ def _repair_leases(planned: PlannedChanges, state: State, whole: set[int]) -> No
             kept[number].append((first, last))
             last_taken = last
     for number, ranges in kept.items():
-        before = planned.get(keys.lease(number))
+        before = planned.get(keys.inode_allocation(number))
         if not ranges:
-            planned.delete(keys.lease(number))
+            planned.delete(keys.inode_allocation(number))
         elif before is None or sorted(codec.decode_ranges(before)) != ranges:
-            planned.put(keys.lease(number), codec.encode_ranges(ranges))
+            planned.put(keys.inode_allocation(number), codec.encode_ranges(ranges))
 
 
-def _repair_slice_leases(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
-    """Leave numbers that are leased twice with one session, and remove leases without a session. A client cannot commit slices
-    whose lease it lost."""
-    leases = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_LEASE)}
-    kept: dict[int, list[tuple[int, int]]] = {number: [] for number in leases}
+def _repair_slice_allocations(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
+    """Leave numbers that are allocated twice with one session, and remove allocations without a session. A client cannot commit slices
+    whose allocation it lost."""
+    allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
+    kept: dict[int, list[tuple[int, int]]] = {number: [] for number in allocations}
     last_taken = 0
-    for first, last, number in sorted((first, last, number) for number, ranges in leases.items() for first, last in ranges):
+    for first, last, number in sorted(
+        (first, last, number) for number, ranges in allocations.items() for first, last in ranges
+    ):
         if last_taken < first <= last and (number in whole or not number):
             kept[number].append((first, last))
             last_taken = last
     for number, ranges in kept.items():
-        if ranges == leases[number] and ranges:
+        if ranges == allocations[number] and ranges:
             continue
-        planned.put(keys.slice_lease(number), codec.encode_ranges(ranges)) if ranges else planned.delete(
-            keys.slice_lease(number)
+        planned.put(keys.slice_allocation(number), codec.encode_ranges(ranges)) if ranges else planned.delete(
+            keys.slice_allocation(number)
         )
         if number in whole:
             notes.lost(f"some slice numbers of session {number}; current writes of its client may fail")
     for key, page in state.pairs(keys.SLICE_USES):
-        if not slice_leases.has_page(kept.get(slice_uses.session_of(page), ()), keys.number_at(key)):
+        if not slice_allocations.has_page(kept.get(slice_uses.session_of(page), ()), keys.number_at(key)):
             planned.delete(key)
 
 

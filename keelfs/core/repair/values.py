@@ -29,7 +29,7 @@ _LOST: Final = {
     keys.SESSION_ACKED: "a session; its client opens a new one",
     keys.LOCKS: "the locks of an inode",
     keys.ACL: "an access control list",
-    keys.SLICE_LEASE: "the slice numbers of a session; current writes of its client may fail",
+    keys.SLICE_ALLOCATION: "the slice numbers of a session; current writes of its client may fail",
     keys.SLICE_USES: "the slice numbers that a session has used; current writes of its client may fail",
     keys.DELETE_QUEUE: "a slice that was to be deleted; `keelfs gc` deletes its objects",
     keys.DIGESTS: "the digests of a slice; cache groups no longer share its data",

@@ -76,11 +76,11 @@ def raise_counters(planned: PlannedChanges, state: State, notes: Notes) -> None:
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]
     for _, value in state.all_chunks():
         slices.append(max((one.slice for one in extents.decode(value) if not one.slice >> ORIGIN_SHIFT), default=0))
-    slices += [last for _, value in state.pairs(keys.SLICE_LEASE) for _, last in codec.decode_ranges(value)]
-    leased = [last for _, value in state.pairs(keys.LEASE) for _, last in codec.decode_ranges(value)]
+    slices += [last for _, value in state.pairs(keys.SLICE_ALLOCATION) for _, last in codec.decode_ranges(value)]
+    allocated = [last for _, value in state.pairs(keys.INODE_ALLOCATION) for _, last in codec.decode_ranges(value)]
     saved = [keys.number_at(key) for key, _ in state.pairs(keys.HISTORY)]
     highest = {
-        keys.NEXT_INO: max([*state.inodes.number[-1:], *leased, *saved], default=0),
+        keys.NEXT_INO: max([*state.inodes.number[-1:], *allocated, *saved], default=0),
         keys.NEXT_SLICE: max((one for one in slices if not one >> ORIGIN_SHIFT), default=0),
         keys.NEXT_SESSION: max(state.sessions, default=0),
         keys.NEXT_VOLUME: max(state.volumes, default=0),

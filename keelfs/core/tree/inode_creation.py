@@ -1,6 +1,6 @@
 """Creates inodes: number, owner, mode, ACLs, first name and accounting.
 
-`prepare` makes all checks and may refuse; `write` only writes. The number comes from the counter or from a range leased to the
+`prepare` makes all checks and may refuse; `write` only writes. The number comes from the counter or from a range allocated to the
 session. Each number is used once: it is removed from the range.
 """
 
@@ -36,7 +36,7 @@ class NewInode(NamedTuple):
     parent: Inode
     name: bytes  # empty: the inode gets no name
     cookie: int
-    lease: bytes | None  # see take_leased; None = the number comes from the counter
+    allocation: bytes | None  # see take_allocated; None = the number comes from the counter
     lists: tuple[bytes, ...]  # the inode's ACLs; each gets another reference
 
 
@@ -67,15 +67,15 @@ def prepare(
     size: int = 0,
 ) -> NewInode:
     """Prepare a new inode. The caller has checked that the directory is writable and `name` is free. `mode` includes the type.
-    The umask applies only if there is no default ACL. `wanted`: a number leased to the session; 0 = the next one."""
+    The umask applies only if there is no default ACL. `wanted`: a number allocated to the session; 0 = the next one."""
     is_dir = mode & _TYPE == _DIR
     if is_dir and parent.nlink >= LINK_MAX:
         raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
     if is_dir and len(ctx.accounting.above(parent.ino)) > DEPTH_MAX:
         raise FsError(errno.ENAMETOOLONG, f"a volume has at most {DEPTH_MAX} levels of directories")
-    ino, lease = wanted or numbers.next_free(txn, keys.NEXT_INO), None
+    ino, allocation = wanted or numbers.next_free(txn, keys.NEXT_INO), None
     if wanted:
-        lease = take_leased(txn, ctx.session, wanted)
+        allocation = take_allocated(txn, ctx.session, wanted)
     gid = cred.gid
     if parent.mode & S_ISGID:
         gid, mode = parent.gid, _mode_in_setgid_directory(mode, parent.gid, cred)
@@ -98,7 +98,7 @@ def prepare(
     ctx.accounting.require_new_inode(inode, parent.ino if name else 0)
     cookie = parent.next_cookie
     after = directory.touched(parent, ctx, subdirs=is_dir, next_cookie=cookie + 1)
-    return NewInode(inode, after, name, cookie, lease, lists.values)
+    return NewInode(inode, after, name, cookie, allocation, lists.values)
 
 
 def new_inode(
@@ -144,13 +144,13 @@ def unnamed(created: NewInode) -> NewInode:
 
 def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
     """Write the inode. Returns the result of an operation that creates one: inode, parent, first (the cookie)."""
-    inode, parent, name, cookie, lease, lists = created
+    inode, parent, name, cookie, allocation, lists = created
     accounting = ctx.accounting
     ino = inode.ino
-    if lease is None:
+    if allocation is None:
         txn.put(keys.NEXT_INO, codec.encode_counter(ino + 1))
     else:
-        keep_leased(txn, ctx.session, lease)
+        keep_allocated(txn, ctx.session, allocation)
     for value in lists:
         acl_store.use(txn, inode.volume, value)
     directory.store(txn, inode)
@@ -166,9 +166,9 @@ def write(txn: WriteTxn, ctx: Context, created: NewInode) -> Result:
     return Result(0, "", inode, parent, None, None, False, cookie)
 
 
-def take_leased(txn: ReadTxn, session: int, number: int) -> bytes:
+def take_allocated(txn: ReadTxn, session: int, number: int) -> bytes:
     """The session's encoded ranges without `number`, empty if none is left; EINVAL if none of them contains it."""
-    value = txn.get(keys.lease(session))
+    value = txn.get(keys.inode_allocation(session))
     if value and (left := codec.without_first(value, number)):  # numbers are nearly always used in order
         return left
     ranges = [] if value is None else codec.decode_ranges(value)
@@ -176,29 +176,29 @@ def take_leased(txn: ReadTxn, session: int, number: int) -> bytes:
         if first <= number <= last:
             ranges[at : at + 1] = [one for one in ((first, number - 1), (number + 1, last)) if one[0] <= one[1]]
             return codec.encode_ranges(ranges[-RANGES_MAX:]) if ranges else b""
-    raise FsError(errno.EINVAL, f"inode number {number} is not leased to the session, or was used")
+    raise FsError(errno.EINVAL, f"inode number {number} is not allocated to the session, or was used")
 
 
-def keep_leased(txn: WriteTxn, session: int, left: bytes) -> None:
-    """Store what `take_leased` has left."""
+def keep_allocated(txn: WriteTxn, session: int, left: bytes) -> None:
+    """Store what `take_allocated` has left."""
     if left:
-        txn.put(keys.lease(session), left)
+        txn.put(keys.inode_allocation(session), left)
     else:
-        txn.delete(keys.lease(session))
+        txn.delete(keys.inode_allocation(session))
 
 
-def use_leased(txn: WriteTxn, session: int, numbers: list[int]) -> None:
-    """`take_leased` and `keep_leased` for each of the numbers."""
+def use_allocated(txn: WriteTxn, session: int, numbers: list[int]) -> None:
+    """`take_allocated` and `keep_allocated` for each of the numbers."""
     first, count = numbers[0], len(numbers)
-    left = codec.without_first(txn.get(keys.lease(session)) or b"", first, count)
+    left = codec.without_first(txn.get(keys.inode_allocation(session)) or b"", first, count)
     if left and numbers == list(range(first, first + count)):
-        keep_leased(txn, session, left)
+        keep_allocated(txn, session, left)
         return
     for number in numbers:
-        keep_leased(txn, session, take_leased(txn, session, number))
+        keep_allocated(txn, session, take_allocated(txn, session, number))
 
 
-def is_leased(txn: ReadTxn, session: int, number: int) -> bool:
+def is_allocated(txn: ReadTxn, session: int, number: int) -> bool:
     """Whether the session may still create an inode with this number."""
-    value = txn.get(keys.lease(session))
+    value = txn.get(keys.inode_allocation(session))
     return value is not None and any(first <= number <= last for first, last in codec.decode_ranges(value))

@@ -1,8 +1,8 @@
-"""Leases of slice numbers: which slices a session may add to files.
+"""Allocations of slice numbers: which slices a session may add to files.
 
-Only a number leased to the session can enter an extent map, from LeaseIds until the session ends or returns the range. After
+Only a number allocated to the session can enter an extent map, from AllocateIds until the session ends or returns the range. After
 that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in use,
-nor queued for deletion, nor leased will never be needed (docs/internals/objects.md).
+nor queued for deletion, nor allocated will never be needed (docs/internals/objects.md).
 
 Each session has one small value. Clients return a range when they have nothing left to commit from it, so a session has only a
 few. If a client never returns any, its oldest ranges are revoked.
@@ -34,14 +34,14 @@ _last: Final = itemgetter(1)
 
 def of_session(txn: ReadTxn, session: int) -> Ranges:
     """The first and last number of each range, ascending."""
-    value = txn.get(keys.slice_lease(session))
+    value = txn.get(keys.slice_allocation(session))
     return () if value is None else codec.decode_ranges(value)
 
 
 def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, bytes]:
-    """The pages that record these uses, for `write`. EINVAL unless each slice is leased to the session, and is new or an open
+    """The pages that record these uses, for `write`. EINVAL unless each slice is allocated to the session, and is new or an open
     pack."""
-    value = txn.get(keys.slice_lease(session))
+    value = txn.get(keys.slice_allocation(session))
     if value is None:
         raise FsError(errno.EINVAL, f"session {session} has no slices")
     first, last = codec.last_range(value)  # nearly always the right one, because numbers are used in order
@@ -51,7 +51,7 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, byte
         if not first <= number <= last:
             found = range_of(codec.decode_ranges(value), number)
             if found is None:
-                raise FsError(errno.EINVAL, f"slice {number} is not leased to the session")
+                raise FsError(errno.EINVAL, f"slice {number} is not allocated to the session")
             first, last = found
         if use.joins and txn.get(keys.pending_deletion(number)) is not None:
             raise FsError(errno.EINVAL, f"slice {number} cannot be joined: it was deleted")
@@ -83,7 +83,7 @@ def range_of(ranges: Ranges, number: int) -> tuple[int, int] | None:
 
 
 def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection[int]) -> None:
-    """Lease a new range. Remove the ranges that begin with one of `returned`, and old ones beyond the limits."""
+    """Allocate a new range. Remove the ranges that begin with one of `returned`, and old ones beyond the limits."""
     kept, numbers = [(first, last)], last - first + 1
     for begin, end in reversed(of_session(txn, session)):
         if begin in returned or len(kept) >= RANGES_MAX or numbers + end - begin >= NUMBERS_MAX:
@@ -91,11 +91,11 @@ def add(txn: WriteTxn, session: int, first: int, last: int, returned: Collection
         else:
             kept.append((begin, end))
             numbers += end - begin + 1
-    txn.put(keys.slice_lease(session), codec.encode_ranges(kept[::-1]))
+    txn.put(keys.slice_allocation(session), codec.encode_ranges(kept[::-1]))
 
 
 def drop_session(txn: WriteTxn, session: int) -> None:
     with contextlib.suppress(CorruptState):  # the session must close; a repair removes its pages
         for first, last in of_session(txn, session):
             slice_uses.forget(txn, first, last)
-    txn.delete(keys.slice_lease(session))
+    txn.delete(keys.slice_allocation(session))

@@ -1,4 +1,4 @@
-"""Only the session that a slice number was leased to makes it part of a file, until it returns the number or ends."""
+"""Only the session that a slice number was allocated to makes it part of a file, until it returns the number or ends."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from core_world import World
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys
-from keelfs.core.data import slice_leases
+from keelfs.core.data import slice_allocations
 from keelfs.core.entry import ROOT
 
 
@@ -18,8 +18,8 @@ def opened() -> tuple[World, int]:
     return world, inode.ino
 
 
-def lease(world: World, count: int = 10, returned: tuple[int, ...] = ()) -> int:
-    return world.do(e.LeaseIds(e.LEASE_SLICES, count, returned)).first
+def allocate(world: World, count: int = 10, returned: tuple[int, ...] = ()) -> int:
+    return world.do(e.AllocateIds(e.SLICE_IDS, count, returned)).first
 
 
 def commit(world: World, ino: int, number: int, data: bytes = b"") -> int:
@@ -28,11 +28,11 @@ def commit(world: World, ino: int, number: int, data: bytes = b"") -> int:
 
 def test_a_number_of_another_session_is_refused() -> None:
     world, ino = opened()
-    first = lease(world)
+    first = allocate(world)
     own, world.session = world.session, world.open_session()
     assert commit(world, ino, first) == errno.EINVAL
     assert commit(world, ino, first, b"12345") == errno.EINVAL  # inline ones, too
-    second = lease(world)
+    second = allocate(world)
     world.session = own
     assert commit(world, ino, second) == errno.EINVAL
     assert commit(world, ino, first) == commit(world, ino, first + 9) == 0
@@ -43,9 +43,9 @@ def test_a_number_of_another_session_is_refused() -> None:
 def test_numbers_end_with_their_session() -> None:
     """A client that is given up may still send a commit; the same client's next session may not use its numbers either."""
     world, ino = opened()
-    first = lease(world)
+    first = allocate(world)
     world.serve(e.CloseSession(world.session, True))
-    assert world.txn.get(keys.slice_lease(world.session)) is None
+    assert world.txn.get(keys.slice_allocation(world.session)) is None
     assert commit(world, ino, first) == errno.ESTALE
     world.session = world.open_session()
     assert commit(world, ino, first) == errno.EINVAL
@@ -54,16 +54,16 @@ def test_numbers_end_with_their_session() -> None:
 
 def test_a_returned_range_is_over() -> None:
     world, ino = opened()
-    first, second = lease(world), lease(world)
-    third = lease(world, returned=(first, 999))
+    first, second = allocate(world), allocate(world)
+    third = allocate(world, returned=(first, 999))
     assert commit(world, ino, first) == errno.EINVAL
     assert commit(world, ino, second) == commit(world, ino, third) == 0
-    assert slice_leases.of_session(world.txn, world.session) == [(second, second + 9), (third, third + 9)]
+    assert slice_allocations.of_session(world.txn, world.session) == [(second, second + 9), (third, third + 9)]
 
 
 def test_a_session_that_returns_nothing_keeps_its_newest() -> None:
     world, ino = opened()
-    firsts = [lease(world) for _ in range(slice_leases.RANGES_MAX + 1)]
+    firsts = [allocate(world) for _ in range(slice_allocations.RANGES_MAX + 1)]
     assert commit(world, ino, firsts[0]) == errno.EINVAL
     assert commit(world, ino, firsts[1]) == commit(world, ino, firsts[-1]) == 0
     assert invariants.check(world.txn) == []
