@@ -17,7 +17,7 @@ from bench.sessions.shared_time import SharedTime
 from keelfs import __version__
 from keelfs.base.clock import Timer
 from keelfs.client.attr import Attr
-from keelfs.client.data.delete_worker import CLAIM_SLICES, poll_s
+from keelfs.client.data.delete_worker import BATCH_SLICES, poll_s
 from keelfs.client.files.listings import page_request
 from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
@@ -112,4 +112,4 @@ class SimulatedMount:
             answer.exception()
             self._time.call_later(poll_s(self.meta.dialer.placement.sessions), self._poll)
 
-        self.meta.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES))).add_done_callback(answered)
+        self.meta.read(pb.Request(take_deletes=pb.TakeDeletes(limit=BATCH_SLICES))).add_done_callback(answered)

@@ -244,7 +244,7 @@ def _repack(w: Inputs) -> Iterator[None]:
 def _deletes(w: Inputs) -> Iterator[None]:
     _until_done(w, "setattr", ino=w.sparse(), valid=ops.SetAttrValid.SIZE, size=0)
     yield
-    pending = [one.slice for _ in range(4) for one in w.root.do("claim_deletes", limit=1 << 20).pending_deletions]
+    pending = [one.slice for _ in range(4) for one in w.root.do("take_deletes", limit=1 << 20).pending_deletions]
     w.root.do("finish_deletes", slices=pending[: wire.FINISHED_MAX])
 
 
@@ -474,7 +474,7 @@ WORST: Final[dict[str, Row]] = {
     "copy_range": _copy_range,
     "compact_chunk": _compact_chunk,
     "repack": _repack,
-    **_rows("claim_deletes finish_deletes", _deletes),
+    **_rows("take_deletes finish_deletes", _deletes),
     "note_reads": _once("note_reads", _note_reads),
     "setxattr": _setxattr,
     "removexattr": _once("removexattr", _removexattr),

@@ -59,7 +59,7 @@ READS: Final[Mapping[str, ReadFacts]] = {
     "check_copy": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, _ino(May.WRITE), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER,
         timed=False),
     "report_owner": ReadFacts(Does.NOTHING, Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=True),
-    "claim_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
+    "take_deletes": ReadFacts(Does.NOTHING, Mode.READ_WRITE, (), Leased.UNRELATED, Retry.ALWAYS, Depends.LEADER, timed=False),
 }  # fmt: skip
 
 OPERATIONS: Final[Mapping[str, type[Op]]] = DECLARED

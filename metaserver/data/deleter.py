@@ -1,7 +1,7 @@
 """Works off the delete queue of volumes with presigned URLs, whose mounts cannot delete.
 
-The leader claims slices as a mount would (session/delete_leases.py), so the delete delay, mirrors and quarantines hold
-them back in the same way. After a failure it tries again when the claim has lapsed. A new leader starts from the queue.
+The leader takes slices as a mount would (session/delete_assignments.py), so the delete delay, mirrors and quarantines hold
+them back in the same way. After a failure it tries again when the assignment has lapsed. A new leader starts from the queue.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from keelfs.core.model import Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.buckets import VolumeObjects
 from keelfs.metaserver.replica.writes import Writes
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.settings import is_presigned
 from keelfs.raft.errors import ReplicationError
 
@@ -50,7 +50,7 @@ class Deleter:
                 async for volume in paced(self._waiting()):
                     if volume.is_live and volume.id not in working and is_presigned(volume.settings_json):
                         working[volume.id] = group.create_task(self._work_off(volume))
-                        await asyncio.sleep(0)  # each claim scans the queue
+                        await asyncio.sleep(0)  # each request scans the queue
 
     def _waiting(self) -> list[Volume]:
         """The volumes that have slices in the queue; all if it is too long to tell."""
@@ -60,8 +60,8 @@ class Deleter:
 
     async def _work_off(self, volume: Volume) -> None:
         try:
-            while claimed := self.deletes.claim(_SERVICE, volume.id, _SLICES):
-                gone = await self.objects(volume.id).delete([(one.slice, one.size) for one in claimed])
+            while assigned := self.deletes.assign(_SERVICE, volume.id, _SLICES):
+                gone = await self.objects(volume.id).delete([(one.slice, one.size) for one in assigned])
                 if not gone or (await self.writes.call(FinishDeletes(tuple(gone)))).errno:
                     return
         except (FsError, CorruptState, ReplicationError) as error:

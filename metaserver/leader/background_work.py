@@ -28,7 +28,7 @@ from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.objects.garbage import is_kept
 from keelfs.raft.errors import ReplicationError

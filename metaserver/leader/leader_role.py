@@ -112,10 +112,10 @@ class LeaderAuthority(Authority):
         if self.background.sweeper.forbids(inode):
             raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
+    def take_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
         if is_presigned(reads.volume(self.tables.shown, session.volume).settings_json):
             return []  # the service deletes them
-        return self.background.deletes.claim(session.id, session.volume, limit, name_of(session.identity))
+        return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
     def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
         least, seq = asked.least, asked.commit

@@ -42,7 +42,7 @@ from keelfs.metaserver.serving import read_only
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
 from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open

@@ -71,7 +71,7 @@ class Authority:
     def require_openable(self, inode: Inode) -> None:
         """Raise FsError if the inode is being removed."""
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
+    def take_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
 
     def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
@@ -337,8 +337,8 @@ def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_
     stream.account(response.ByteSize())
 
 
-def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    taken = query.authority.claim_deletes(session, r.claim_deletes.limit)
+def _take_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    taken = query.authority.take_deletes(session, r.take_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
         response.pending_deletions.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)

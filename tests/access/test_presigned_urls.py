@@ -137,7 +137,7 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictBucket]:
 @pytest.fixture
 async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.02)
-    monkeypatch.setattr("keelfs.metaserver.session.delete_leases.CLAIM_S", 0.0)
+    monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.ASSIGNMENT_S", 0.0)
     async with secured(tmp_path, buckets=BucketKeys(), delete_delay_s=0.0) as site, AsyncExitStack() as stack:
         yield await Scene().build(site, f"s3://{uuid.uuid4().hex}/a+b?endpoint=http://127.0.0.1:{REAL_PORT or s3.port}", stack)
 
@@ -352,10 +352,10 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
     number = await scene.pack({ino: b"data"})
     ownership.write(scene.store, "vol", ownership.Owner("another", scene.uuid))
     await scene.truncate(ino, 0)
-    await until(lambda: scene.site.server.leader_state.background.deletes.claimed)
+    await until(lambda: scene.site.server.leader_state.background.deletes.assigned)
     assert "keelfs volume claim" in (await scene.eve.read(probe_store=pb.ProbeStore(writing=True))).detail
     assert (await scene.eve.read(slice_urls=pb.SliceUrls(slice=await new_slice(scene.eve), size=1))).errno == errno.EAGAIN
-    assert not (await scene.admin.read(claim_deletes=pb.ClaimDeletes())).pending_deletions
+    assert not (await scene.admin.read(take_deletes=pb.TakeDeletes())).pending_deletions
     assert not (await scene.admin.change(finish_deletes=pb.FinishDeletes(slices=[number]))).count
     assert len(list(reads.pending_deletions(state))) == len(list(scene.store.list("vol/chunks/"))) == 1
     ownership.write(scene.store, "vol", ownership.Owner(scene.site.server.cluster_id, scene.uuid))

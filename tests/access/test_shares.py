@@ -19,7 +19,7 @@ from keelfs.core.reads import PendingDeletion
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.background import schedules
 from keelfs.metaserver.serving import changes, cold_requests
-from keelfs.metaserver.session import delete_leases
+from keelfs.metaserver.session import delete_assignments
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED
 from keelfs.metaserver.store import prefetcher
 from keelfs.metaserver.store.layered import LayeredStore
@@ -102,8 +102,8 @@ async def test_more_streams_get_no_more_turns_at_the_disk(tmp_path: Path, monkey
 
 
 async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delete_leases, "RESERVE_MAX", 1)
-    monkeypatch.setattr(delete_leases, "IDENTITY_CLAIMED_MAX", 2)
+    monkeypatch.setattr(delete_assignments, "RESERVE_MAX", 1)
+    monkeypatch.setattr(delete_assignments, "IDENTITY_ASSIGNED_MAX", 2)
     greedy, modest = await tenants(site)
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
@@ -118,9 +118,9 @@ async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Si
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 
     assert [await writes(greedy), await writes(greedy)] == [0, errno.ENOSPC]
-    assert len((await greedy.read(claim_deletes={})).pending_deletions) == 2
+    assert len((await greedy.read(take_deletes={})).pending_deletions) == 2
     for _ in range(3):
         assert not await writes(modest)
-        claimed = (await modest.read(claim_deletes=pb.ClaimDeletes(limit=1))).pending_deletions
-        assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[claimed[0].slice]))).errno
+        assigned = (await modest.read(take_deletes=pb.TakeDeletes(limit=1))).pending_deletions
+        assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[assigned[0].slice]))).errno
     assert await writes(greedy) == errno.ENOSPC

@@ -291,7 +291,7 @@ async def test_slices_of_others(scene: Scene) -> None:
             for more in ({}, {"joins": True}, {"data": b"stolen"}):
                 stolen = pb.CommitSlices(ino=scene.own.file, slices=[pb.NewSlice(slice=number, size=6, len=6, **more)])
                 assert (await eve.ask(stolen)).errno == errno.EINVAL
-        assert not (await eve.ask(pb.ClaimDeletes(limit=9))).pending_deletions
+        assert not (await eve.ask(pb.TakeDeletes(limit=9))).pending_deletions
         assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).count
         assert state(scene.site) == before
 

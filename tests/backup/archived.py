@@ -43,9 +43,9 @@ async def back_up(site: Harness) -> str:
     return (await ask(site, lambda client: client.run_backup("vol"))).name
 
 
-async def claimed(peer: Peer) -> list[int]:
+async def deletable(peer: Peer) -> list[int]:
     """The slices that a mount may delete now."""
-    return [one.slice for one in (await peer.read(claim_deletes=pb.ClaimDeletes(limit=10))).pending_deletions]
+    return [one.slice for one in (await peer.read(take_deletes=pb.TakeDeletes(limit=10))).pending_deletions]
 
 
 async def remove(peer: Peer, number: int) -> None:

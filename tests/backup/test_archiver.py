@@ -29,7 +29,7 @@ from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import meta_pb2 as pb
-from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, files_in, flush, remove
+from tests.backup.archived import KEY, Bucket, ask, back_up, deletable, files_in, flush, remove
 from tests.metaserver.fake_cluster import cluster
 from tests.metaserver.mirrored import copied, promote
 from tests.metaserver.stream_peer import Harness, Peer, ino_of, serving
@@ -102,13 +102,13 @@ async def test_the_delete_queue_waits_for_the_archive(bucket: Bucket, tmp_path: 
         await remove(peer, 1)
         await queued(site)
         await outage.lasts()
-        assert (await claimed(peer), files_in(await bucket.state())) == ([], {1})
+        assert (await deletable(peer), files_in(await bucket.state())) == ([], {1})
         assert "the store is away" in (await status(site)).backup.error
         with pytest.raises(ClientError, match="not current: the store is away"):
             await back_up(site)
         assert not snapshots_of(site, peer), "it would push out a listed backup"
         outage.part = None
-        assert await until(lambda: claimed(peer)) == [number]
+        assert await until(lambda: deletable(peer)) == [number]
         assert (files_in(await bucket.state()), (await status(site)).backup.error) == (set(), "")
 
 
@@ -120,10 +120,10 @@ async def test_a_backup_keeps_its_data_until_it_expires(bucket: Bucket, tmp_path
         await remove(peer, 1)
         await until(lambda: not any(reads.orphans(site.server.store)), "the file to be reaped")
         names = [await back_up(site)]
-        assert (len(bucket.earlier()), await claimed(peer)) == (2, [])
+        assert (len(bucket.earlier()), await deletable(peer)) == (2, [])
         names.append(await back_up(site))
         assert ([one.name for one in bucket.earlier()], snapshots_of(site, peer)) == (names, 2)
-        assert await until(lambda: claimed(peer)) == [number]
+        assert await until(lambda: deletable(peer)) == [number]
         await set_volume(site, backup_count=1)
         await until(lambda: snapshots_of(site, peer) == 1, "a lower count to take effect")
         assert [one.name for one in bucket.earlier()] == names[1:]
@@ -293,12 +293,12 @@ async def require_kept(bucket: Bucket, site: Harness, number: int) -> None:
     await remove(peer := await site.peer(), 1)
     await queued(site)
     await flush(site)
-    assert (await claimed(peer), await bucket.files_of_backups()) == ([], [{1, 2}, {1, 2, 3}])
+    assert (await deletable(peer), await bucket.files_of_backups()) == ([], [{1, 2}, {1, 2, 3}])
     assert await ask(site, lambda client: client.kept_for_backups("vol")) > number + 2
     for about in bucket.archive.describe(bucket.earlier()):
-        assert not await claimed(peer)
+        assert not await deletable(peer)
         await ask(site, lambda client, about=about: client.delete_backup(about))  # type: ignore[misc]
-    assert await until(lambda: claimed(peer)) == [number]
+    assert await until(lambda: deletable(peer)) == [number]
 
 
 async def test_the_recovery_of_a_node_that_was_behind_breaks_no_listed_backup(bucket: Bucket, tmp_path: Path) -> None:

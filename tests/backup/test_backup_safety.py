@@ -38,7 +38,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
-from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, files_in, flush, remove
+from tests.backup.archived import KEY, Bucket, ask, back_up, deletable, files_in, flush, remove
 from tests.metaserver.mirrored import copied, promote
 from tests.metaserver.stream_peer import Harness, Peer
 from tests.waiting import DEADLINE_S, until
@@ -357,11 +357,11 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         group = protection.of_status(status)
         assert group is not None
         assert [one.server_loss_text for one in protection.of_volumes(group)] == ["perhaps everything"]
-        assert (status.backup.has_state, bucket.archive.bases(), await claimed(peer)) == (False, [], [])
+        assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
         slow.end()
         await bucket.has_all(site)
         assert (await ask(site, lambda client: client.status())).backup.has_state
-        assert (await until(lambda: claimed(peer)), len(bucket.archive.bases())) == ([number], 1)
+        assert (await until(lambda: deletable(peer)), len(bucket.archive.bases())) == ([number], 1)
 
 
 async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(

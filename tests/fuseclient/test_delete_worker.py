@@ -11,7 +11,7 @@ import pytest
 
 from keelfs.base.clock import Timer
 from keelfs.base.errors import FsError
-from keelfs.client.data.delete_worker import CLAIM_SLICES, DeleteWorker
+from keelfs.client.data.delete_worker import BATCH_SLICES, DeleteWorker
 from keelfs.client.session.attachment import Attachment
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
@@ -24,27 +24,27 @@ OWNER_ID = OwnerId("cluster", "uuid")
 
 
 class Queue:
-    """The service's queue as the worker sees it: a claimed slice is not handed out again until `lapse`."""
+    """The service's queue as the worker sees it: an assigned slice is not handed out again until `lapse`."""
 
     def __init__(self) -> None:
         self.attachment = Attachment(volume_id=9)
         self.waiting: dict[int, pb.PendingDeletion] = {}
-        self.claimed: set[int] = set()
-        self.claims = 0
+        self.assigned: set[int] = set()
+        self.takes = 0
         self.error = 0
 
     def add(self, slice_id: int, size: int, volume_id: int = 9) -> None:
         self.waiting[slice_id] = pb.PendingDeletion(slice=slice_id, size=size, volume_id=volume_id)
 
     def lapse(self) -> None:
-        self.claimed.clear()
+        self.assigned.clear()
 
     def read(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
-        self.claims += 1
-        limit = request.claim_deletes.limit
-        assert limit == CLAIM_SLICES
-        given = [one for one in self.waiting.values() if one.slice not in self.claimed][:limit]
-        self.claimed |= {one.slice for one in given}
+        self.takes += 1
+        limit = request.take_deletes.limit
+        assert limit == BATCH_SLICES
+        given = [one for one in self.waiting.values() if one.slice not in self.assigned][:limit]
+        self.assigned |= {one.slice for one in given}
         return self._answer(pb.Response(pending_deletions=given))
 
     def change(self, request: pb.Request, /) -> asyncio.Future[pb.Response]:
@@ -133,17 +133,17 @@ async def test_every_object_of_a_slice_is_deleted_then_it_is_reported(bench: Ben
             "data/chunks/0/0/42_0_7",
         ]
     ]
-    await until(lambda: bench.queue.claims == 2)
+    await until(lambda: bench.queue.takes == 2)
     assert bench.worker.deleted == 2
 
 
 async def test_it_sleeps_until_woken(bench: Bench) -> None:
     bench.worker.start()
-    await until(lambda: bench.queue.claims == 1)
+    await until(lambda: bench.queue.takes == 1)
     bench.queue.add(5, 1)
     bench.worker.wake()
     await until(lambda: not bench.queue.waiting)
-    await until(lambda: bench.queue.claims == 3)
+    await until(lambda: bench.queue.takes == 3)
 
 
 async def test_a_store_that_is_away_leaves_everything_in_the_queue_and_is_tried_again(bench: Bench) -> None:

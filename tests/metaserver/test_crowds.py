@@ -27,7 +27,7 @@ from keelfs.metaserver.serving import attachments, listing_pages, supervision
 from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import STARTING
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Outbox
@@ -242,9 +242,9 @@ async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
     deletes = Deletes(
         SimpleNamespace(to_delete=pending_deletions, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30
     )
-    assert (any(deletes.claim(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
+    assert (any(deletes.assign(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
     now[0] = 31
-    assert deletes.claim(1, 1, 0)
+    assert deletes.assign(1, 1, 0)
 
 
 async def test_the_defaults_allow_one_identity_ten_thousand_sessions(tmp_path: Path) -> None:

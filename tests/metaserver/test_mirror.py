@@ -321,8 +321,8 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
     async with serving(tmp_path / "home", delete_delay_s=0.0) as source:
         peer = await source.peer()
 
-        async def claimed():
-            return [one.slice for one in (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions]
+        async def deletable():
+            return [one.slice for one in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions]
 
         ino = ino_of(await peer.create(b"f"))
         first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
@@ -334,16 +334,16 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
                 async with serving(away, volume=False) as copy:
                     await equal(source, copy)
                     await until(lambda: source.server.leader_state.mirroring.followed_by.needed_ns() is not None)
-        assert await claimed() == []
+        assert await deletable() == []
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
             found = []
 
-            async def claims():
-                found.extend(await claimed())
+            async def takes():
+                found.extend(await deletable())
                 return found
 
-            await until(claims)
+            await until(takes)
             assert found == [first]
 
 

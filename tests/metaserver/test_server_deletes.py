@@ -1,4 +1,4 @@
-"""delete_leases.py: leases on the delete queue, with clocks of the test's."""
+"""delete_assignments.py: leases on the delete queue, with clocks of the test's."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.model import Settings
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.session.delete_leases import CLAIM_S, SCAN_MAX, UNDELETED_FREE, Deletes
+from keelfs.metaserver.session.delete_assignments import ASSIGNMENT_S, SCAN_MAX, UNDELETED_FREE, Deletes
 from tests.metaserver.bare_stream import bare_stream
 
 
@@ -58,20 +58,20 @@ def test_only_old_slices_of_the_own_volume_are_given_out():
     )
     deletes = queue.deletes()
     queue.pass_time(deletes, 29)
-    assert not deletes.claim(7, 1, 10)
+    assert not deletes.assign(7, 1, 10)
     queue.pass_time(deletes, 1)
-    assert numbers(deletes.claim(7, 1, 10)) == [1, 4]
+    assert numbers(deletes.assign(7, 1, 10)) == [1, 4]
     queue.pass_time(deletes, 7)
-    assert numbers(deletes.claim(8, 1, 10)) == [3]
+    assert numbers(deletes.assign(8, 1, 10)) == [3]
 
 
 def test_a_new_leader_gives_nothing_out_before_it_has_waited_itself():
     queue = Queue(pending_deletion(1, at_s=0.0))
     deletes = queue.deletes()
     queue.now_s += 29.9
-    assert not deletes.claim(7, 1, 10)
+    assert not deletes.assign(7, 1, 10)
     queue.now_s += 0.1
-    assert numbers(deletes.claim(7, 1, 10)) == [1]
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
 
 
 @pytest.mark.parametrize("jump_s", [3600.0, -3600.0])
@@ -83,22 +83,22 @@ def test_a_clock_that_jumps_cuts_no_reader_short(jump_s):
     queue.slices.append(pending_deletion(2, at_s=queue.log_s))
     deletes.announce(())
     queue.now_s += 24
-    assert not deletes.claim(7, 1, 10)
+    assert not deletes.assign(7, 1, 10)
     queue.now_s += 1
-    assert numbers(deletes.claim(7, 1, 10)) == [1]
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
     queue.now_s += 5
-    assert numbers(deletes.claim(7, 1, 10)) == [2]
+    assert numbers(deletes.assign(7, 1, 10)) == [2]
 
 
-def test_slices_that_a_mirror_may_still_read_are_not_claimed():
+def test_slices_that_a_mirror_may_still_read_are_not_assigned():
     queue = Queue(pending_deletion(1, at_s=900.0), pending_deletion(2, at_s=950.0))
     needed_s = [900]
     queue.needed_ns = lambda: needed_s[0] and int(needed_s[0] * 1e9)
     deletes = queue.deletes()
     queue.pass_time(deletes, 40)
-    assert numbers(deletes.claim(7, 1, 10)) == [1]
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
     needed_s[0] = None
-    assert numbers(deletes.claim(7, 1, 10)) == [2]
+    assert numbers(deletes.assign(7, 1, 10)) == [2]
 
 
 def test_an_idle_log_holds_nothing_back_for_ever():
@@ -106,7 +106,7 @@ def test_an_idle_log_holds_nothing_back_for_ever():
     deletes = queue.deletes()
     queue.pass_time(deletes, 3)
     queue.now_s += 30
-    assert numbers(deletes.claim(7, 1, 10)) == [1]
+    assert numbers(deletes.assign(7, 1, 10)) == [1]
 
 
 def test_the_memory_of_the_logs_progress_is_bounded():
@@ -123,31 +123,31 @@ def test_the_memory_of_the_logs_progress_is_bounded():
         tracemalloc.stop()
 
 
-def test_claimed_slices_are_available_again_when_the_claim_lapses():
+def test_assigned_slices_are_available_again_when_the_assignment_lapses():
     queue = Queue(*map(pending_deletion, range(1, 6)))
     deletes = queue.deletes(delay_s=0)
-    assert numbers(deletes.claim(7, 1, 2)) == [1, 2]
-    assert numbers(deletes.claim(8, 1, 2)) == [3, 4]
-    queue.now_s += CLAIM_S - 1
-    assert numbers(deletes.claim(9, 1, 0)) == [5]
+    assert numbers(deletes.assign(7, 1, 2)) == [1, 2]
+    assert numbers(deletes.assign(8, 1, 2)) == [3, 4]
+    queue.now_s += ASSIGNMENT_S - 1
+    assert numbers(deletes.assign(9, 1, 0)) == [5]
     queue.now_s += 1
-    assert numbers(deletes.claim(9, 1, 10)) == [1, 2, 3, 4]
+    assert numbers(deletes.assign(9, 1, 10)) == [1, 2, 3, 4]
 
 
-def test_a_session_that_ends_gives_back_its_claims():
+def test_a_session_that_ends_gives_back_its_assignments():
     deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
-    deletes.claim(7, 1, 2)
-    deletes.claim(8, 1, 1)
+    deletes.assign(7, 1, 2)
+    deletes.assign(8, 1, 1)
     deletes.drop_session(SimpleNamespace(id=7))
-    assert deletes.claimed == 1
-    assert numbers(deletes.claim(9, 1, 10)) == [1, 2]
+    assert deletes.assigned == 1
+    assert numbers(deletes.assign(9, 1, 10)) == [1, 2]
 
 
-def test_claims_on_deleted_slices_are_dropped():
+def test_assignments_of_deleted_slices_are_dropped():
     deletes = Queue(*map(pending_deletion, range(1, 4))).deletes(delay_s=0)
-    deletes.claim(7, 1, 3)
+    deletes.assign(7, 1, 3)
     Observers(deletes).notify([Item(7, 1, 0, ops.FinishDeletes((1, 3)))], [Result()])
-    assert deletes.claimed == 1
+    assert deletes.assigned == 1
 
 
 def test_one_connected_session_of_a_volume_is_told_and_they_take_turns():
@@ -174,17 +174,17 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}
     queue.pass_time(deletes, count // SCAN_MAX + 1)
     assert (deletes.refusal(1, state).errno, deletes.refusal(2, state)) == (errno.ENOSPC, None)
-    assert numbers(deletes.claim(7, 2, 10)) == [count + 1]
+    assert numbers(deletes.assign(7, 2, 10)) == [count + 1]
     queue.slices.clear()
     queue.pass_time(deletes, 1)
     assert deletes.refusal(1, state) is None
 
 
-def test_an_identity_cannot_claim_the_whole_queue(monkeypatch):
-    monkeypatch.setattr("keelfs.metaserver.session.delete_leases.IDENTITY_CLAIMED_MAX", 4)
+def test_an_identity_cannot_take_the_whole_queue(monkeypatch):
+    monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.IDENTITY_ASSIGNED_MAX", 4)
     queue = Queue(*map(pending_deletion, range(1, 10)), pending_deletion(10, volume=2))
     deletes = queue.deletes()
     queue.pass_time(deletes, 30)
-    assert [len(deletes.claim(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]
-    assert numbers(deletes.claim(4, 2, 3, "greedy")) == [10]
-    assert numbers(deletes.claim(5, 1, 9, "other")) == [5, 6, 7, 8]
+    assert [len(deletes.assign(session, 1, 3, "greedy")) for session in (1, 2, 3)] == [3, 1, 0]
+    assert numbers(deletes.assign(4, 2, 3, "greedy")) == [10]
+    assert numbers(deletes.assign(5, 1, 9, "other")) == [5, 6, 7, 8]

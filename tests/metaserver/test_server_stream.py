@@ -363,7 +363,7 @@ async def test_an_inode_of_another_volume_is_out_of_reach(tmp_path):
 # --- deletes --------------------------------------------------------------------------------------------------------
 
 
-async def test_deleted_slices_are_claimed_once_and_finished(tmp_path):
+async def test_deleted_slices_are_assigned_once_and_finished(tmp_path):
     async with serving(tmp_path, delete_delay_s=0.0) as harness:
         peer, other = await harness.peer(), await harness.peer()
         ino = ino_of(await peer.create(b"f"))
@@ -373,8 +373,8 @@ async def test_deleted_slices_are_claimed_once_and_finished(tmp_path):
         await peer.unlink(b"f")
         await peer.send(meta_pb2.ClientFrame(released=[ino]))
         await _gone(peer, ino)
-        claimed = (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions
-        assert [(d.slice, d.size, d.volume_id) for d in claimed] == [(first, 1 << 20, peer.attached.volume_id)]
-        assert not (await other.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions
+        assigned = (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions
+        assert [(d.slice, d.size, d.volume_id) for d in assigned] == [(first, 1 << 20, peer.attached.volume_id)]
+        assert not (await other.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions
         await peer.change(finish_deletes=meta_pb2.FinishDeletes(slices=[first]))
-        assert not (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).pending_deletions
+        assert not (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions

@@ -95,7 +95,7 @@ FOREIGN: dict[str, Callable[[There], list[Any]]] = {
 
 #: Operations that are answered without an error, but do nothing and reveal nothing.
 HARMLESS: dict[str, Callable[[There], list[Any]]] = {
-    "claim_deletes": lambda t: [pb.ClaimDeletes(limit=100)],
+    "take_deletes": lambda t: [pb.TakeDeletes(limit=100)],
     "finish_deletes": lambda t: [pb.FinishDeletes(slices=[t.deleted])],
     "note_reads": lambda t: [pb.NoteReads(inodes=[t.file], atime_ns=1 << 62)],
     "lock_wait": lambda t: [pb.LockWait(seq=1)],

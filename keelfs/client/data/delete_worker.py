@@ -1,6 +1,6 @@
-"""Deletes the objects of unreferenced slices: claims slices from the queue, deletes their objects, and reports them as deleted.
+"""Deletes the objects of unreferenced slices: takes slices from the queue, deletes their objects, and reports them as deleted.
 
-The metadata service owns the queue (ARCHITECTURE.md, File data). A claim expires after a minute. A slice is reported only
+The metadata service owns the queue (ARCHITECTURE.md, File data). An assignment expires after a minute. A slice is reported only
 after the store has confirmed that all of its objects are gone. After any error it stays in the queue and is retried later. It
 is harmless if two clients delete the same slice, because numbers are never reused.
 
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 30.0
 _POLLING: Final = 128  # with more sessions, each one polls less often
-#: Slices per batch. A batch must be finished before its claim expires.
-CLAIM_SLICES: Final = 64
+#: Slices per batch. A batch must be finished before its assignment expires.
+BATCH_SLICES: Final = 64
 _RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)
 CLOSE_S: Final = 5.0
 
@@ -114,10 +114,10 @@ class DeleteWorker:
             timer.cancel()
 
     async def _work_off_batch(self) -> tuple[int, int]:
-        """Claim some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
-        claimed = await self._client.read(pb.Request(claim_deletes=pb.ClaimDeletes(limit=CLAIM_SLICES)))
-        pending = [(one.slice, one.size) for one in claimed.pending_deletions if self._is_ours(one)]
-        refused = len(claimed.pending_deletions) - len(pending)
+        """Take some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
+        assigned = await self._client.read(pb.Request(take_deletes=pb.TakeDeletes(limit=BATCH_SLICES)))
+        pending = [(one.slice, one.size) for one in assigned.pending_deletions if self._is_ours(one)]
+        refused = len(assigned.pending_deletions) - len(pending)
         if not pending:
             return 0, refused
         gone = await asyncio.get_running_loop().run_in_executor(

@@ -3,7 +3,7 @@
     MIRRORED_BY   version u8 | index u64 | time i64 | reported i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
 Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
-(delete_leases.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
+(delete_assignments.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
 The leader also decides which claims still count, because that depends on a setting.
 """
 

@@ -1,7 +1,7 @@
-"""Leases on the delete queue, in memory only: which client deletes which objects.
+"""Assignments from the delete queue, in memory only: which client deletes which objects.
 
-The queue is part of the state: slices that no file uses any more, each with the time at which it was queued. A client claims
-slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Claims expire, so that
+The queue is part of the state: slices that no file uses any more, each with the time at which it was queued. A client takes
+slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Assignments expire, so that
 another client can take over when one dies. Deleting objects twice is harmless.
 
 Slices wait for `delay_s` before they are handed out, because readers may just have received references to them. This node's
@@ -33,24 +33,24 @@ from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos.meta_pb2 import DeletesWaiting, Notification
 
-CLAIM_LIMIT: Final = 1024
-CLAIM_DEFAULT: Final = 256
-CLAIM_S: Final = 60.0
-CLAIMED_MAX: Final = 8192  # slices that one session may have claimed at a time
-#: The same for an identity in one volume. It is below UNDELETED_FREE, so that its claims alone cannot stop other writers.
-IDENTITY_CLAIMED_MAX: Final = 2 * CLAIMED_MAX
-#: Queue entries examined for one claim or one announcement. The queue may be long, and this runs on the event loop.
+TAKE_LIMIT: Final = 1024
+TAKE_DEFAULT: Final = 256
+ASSIGNMENT_S: Final = 60.0
+ASSIGNED_MAX: Final = 8192  # slices that may be assigned to one session at a time
+#: The same for an identity in one volume. It is below UNDELETED_FREE, so that its assignments alone cannot stop other writers.
+IDENTITY_ASSIGNED_MAX: Final = 2 * ASSIGNED_MAX
+#: Queue entries examined for one request or one announcement. The queue may be long, and this runs on the event loop.
 SCAN_MAX: Final = 4096
 #: Slices that are due and still queued, for a volume with a capacity: this many, and one for each 4 KiB of it.
 UNDELETED_FREE: Final = 1 << 15
-#: Every mount polls the queue. After a long scan has found nothing, the claims of that volume get nothing for a while.
+#: Every mount polls the queue. After a long scan has found nothing, the requests of that volume get nothing for a while.
 _LONG_SCAN: Final = 256
 _BARREN_S: Final = 1.0
 #: How many points record the log's progress within `delay_s`.
 _POINTS: Final = 16
 
 
-class _Claim(NamedTuple):
+class _Assignment(NamedTuple):
     session: int
     lapses_s: float
     owner: tuple[str, int]  # the name of the identity, and the volume
@@ -77,41 +77,45 @@ class DeleteQueue(Protocol):
 
 
 class Deletes:
-    """The table of leases. `clock` returns monotonic seconds."""
+    """The table of assignments. `clock` returns monotonic seconds."""
 
     def __init__(self, queue: DeleteQueue, clock: Callable[[], float], *, delay_s: float) -> None:
         self._queue = queue
         self._clock = clock
         self._delay_s = delay_s
         self._points = deque([_Point(clock(), queue.log_ns())])
-        self._claims: dict[int, _Claim] = {}
+        self._assignments: dict[int, _Assignment] = {}
         self._turn: dict[int, int] = {}  # the last session notified
         self._barren_until_s: dict[int, float] = {}  # by volume
         self._surveyed = 0  # the last slice that the current survey has seen
         self._counting: Counter[int] = Counter()  # due slices by volume, in the current survey
         self._counted: Counter[int] = Counter()  # in the one before
-        self._starts: dict[int, int] = {}  # by volume: claims look after this slice, if the queue is long
+        self._starts: dict[int, int] = {}  # by volume: requests look after this slice, if the queue is long
         self._owed: dict[int, Counter[str]] = {}  # by volume, while it has too many: the slices added less those deleted
 
     @property
-    def claimed(self) -> int:
-        return len(self._claims)
+    def assigned(self) -> int:
+        return len(self._assignments)
 
-    def claim(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
-        """Claim slices for this session to delete: at most `limit` (0: the default), and none while it or the identity `name`
+    def assign(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
+        """Assign slices to this session for deletion: at most `limit` (0: the default), and none while it or the identity `name`
         has its maximum."""
         self._note()
         now_s = self._clock()
         if now_s < self._barren_until_s.get(volume, 0.0):
             return []
         owner = name, volume
-        claimers = [claim.session for claim in self._claims.values() if claim.owner == owner and claim.lapses_s > now_s]
-        limit = min(min(limit, CLAIM_LIMIT) or CLAIM_DEFAULT, CLAIMED_MAX - claimers.count(session))
-        limit = min(limit, IDENTITY_CLAIMED_MAX - len(claimers)) if name else limit
-        lapses_s = now_s + CLAIM_S
+        assignees = [
+            assignment.session
+            for assignment in self._assignments.values()
+            if assignment.owner == owner and assignment.lapses_s > now_s
+        ]
+        limit = min(min(limit, TAKE_LIMIT) or TAKE_DEFAULT, ASSIGNED_MAX - assignees.count(session))
+        limit = min(limit, IDENTITY_ASSIGNED_MAX - len(assignees)) if name else limit
+        lapses_s = now_s + ASSIGNMENT_S
         taken = self._due(volume, limit)
         for slice_ in taken:
-            self._claims[slice_.slice] = _Claim(session, lapses_s, owner)
+            self._assignments[slice_.slice] = _Assignment(session, lapses_s, owner)
         return taken
 
     @property
@@ -119,16 +123,16 @@ class Deletes:
         return {ops.FinishDeletes: self._on_finished}
 
     def _on_finished(self, item: Item, _: Result) -> None:
-        """Drop the claims on deleted slices."""
+        """Drop the assignments of deleted slices."""
         assert isinstance(item.op, ops.FinishDeletes)
         for slice_ in item.op.slices:
-            if (claim := self._claims.pop(slice_, None)) is not None and claim.owner[1] in self._owed:
-                self._owed[claim.owner[1]][claim.owner[0]] -= 1
+            if (assignment := self._assignments.pop(slice_, None)) is not None and assignment.owner[1] in self._owed:
+                self._owed[assignment.owner[1]][assignment.owner[0]] -= 1
 
     def drop_session(self, session: LiveSession) -> None:
-        """Release the session's claims."""
-        for slice_ in [slice_ for slice_, claim in self._claims.items() if claim.session == session.id]:
-            del self._claims[slice_]
+        """Release the session's assignments."""
+        for slice_ in [slice_ for slice_, assignment in self._assignments.items() if assignment.session == session.id]:
+            del self._assignments[slice_]
 
     def announce(self, sessions: Iterable[LiveSession]) -> None:
         """For each volume with slices to delete, notify one connected session. Call this regularly."""
@@ -144,7 +148,7 @@ class Deletes:
             chosen = next((s for s in candidates if s.id > self._turn.get(volume, 0)), candidates[0])
             self._turn[volume] = chosen.id
             if chosen.stream is not None:
-                chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, CLAIM_LIMIT))))
+                chosen.stream.notify(Notification(deletes_waiting=DeletesWaiting(slices=min(due, TAKE_LIMIT))))
 
     def refusal(self, volume: int, txn: ReadTxn, name: str = "", slices: int = 1) -> FsError | None:
         """The error for so many new slices of the identity `name`, if the volume's clients have left too many in the queue."""
@@ -159,7 +163,7 @@ class Deletes:
         return FsError(errno.ENOSPC, f"{undeleted} slices of the volume wait for deletion; a mount must delete their objects")
 
     def _survey(self) -> Counter[int]:
-        """Look at the next part of the queue. Returns how many of its slices may be claimed, by volume."""
+        """Look at the next part of the queue. Returns how many of its slices may be assigned, by volume."""
         before_ns, now_s = self._before_ns(), self._clock()
         part = list(islice(self._queue.to_delete(self._surveyed), SCAN_MAX))
         free: Counter[int] = Counter()
@@ -185,16 +189,16 @@ class Deletes:
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 
     def _is_free(self, slice_: PendingDeletion, now_s: float) -> bool:
-        claim = self._claims.get(slice_.slice)
-        return claim is None or claim.lapses_s <= now_s
+        assignment = self._assignments.get(slice_.slice)
+        return assignment is None or assignment.lapses_s <= now_s
 
     def _due(self, volume: int, limit: int) -> list[PendingDeletion]:
-        """Slices of the volume that have waited long enough and are not claimed."""
+        """Slices of the volume that have waited long enough and are not assigned."""
         now_s, before_ns = self._clock(), self._before_ns()
         due: list[PendingDeletion] = []
         seen = 0
         for seen, slice_ in enumerate(self._queue.to_delete(self._starts.get(volume, 0))):
-            if len(due) >= limit or seen >= SCAN_MAX + len(self._claims):
+            if len(due) >= limit or seen >= SCAN_MAX + len(self._assignments):
                 break
             if slice_.volume == volume and slice_.queued_ns <= before_ns and self._is_free(slice_, now_s):
                 due.append(slice_)
