@@ -115,7 +115,7 @@ class MirrorStore(Op):
     index: int = 0
     now_ns: int = 0
     only: tuple[str, ...] = ()  # for a new store: the volumes whose data is copied to it; empty = all
-    incomplete: tuple[int, ...] = ()  # as in claims.Holdings
+    incomplete: tuple[int, ...] = ()  # as in positions.Holdings
 
 
 @operation("mirror_source", "cluster.mirror.relocate", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=True, since=0,
@@ -127,7 +127,7 @@ class MirrorSource(Op):
     source: str  # separated by commas
 
 
-@operation("note_mirror", "cluster.claims.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0,
+@operation("note_mirror", "cluster.positions.note", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=False, since=0,
     volume="none", sent=None)  # fmt: skip
 class NoteMirror(Op):
     """The cluster with this id mirrors this one and has everything up to `index`, which was written at `now_ns`."""
@@ -137,7 +137,7 @@ class NoteMirror(Op):
     index: int
     now_ns: int
     node: str = ""  # the identity that has reported this
-    # The fields of claims.Holdings:
+    # The fields of positions.Holdings:
     site: str = ""
     announced: bool = False
     in_part: bool = False
@@ -146,7 +146,7 @@ class NoteMirror(Op):
     incomplete: tuple[int, ...] = ()
 
 
-@operation("forget_mirror", "cluster.claims.forget", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
+@operation("forget_mirror", "cluster.positions.forget", Does.NOTHING, DiskUse.FREE, Despite.FENCE, visible=True, since=0,
     volume="none", sent=None)  # fmt: skip
 class ForgetMirror(Op):
     cluster: str

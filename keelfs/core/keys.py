@@ -135,7 +135,7 @@ TABLE: Final = (
     Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
     Kind(
         MIRRORED_BY,
-        "claim of a mirror",
+        "position of a mirror",
         "its cluster's id",
         "index and time up to which it has everything, when reported, where, what it holds",
     ),

@@ -9,7 +9,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
-from keelfs.core.cluster import catalog, claims
+from keelfs.core.cluster import catalog, positions
 from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.numbers import GROUPS_MAX
 from keelfs.metaserver.admin.base_service import answering
@@ -61,7 +61,7 @@ class GroupAdmin(ClusterAdmin):
         members, known = {one.name: one for one in self._resources.members()}, catalog.groups(self._txn)
         number, nodes = request.number or max(len(known), FIRST) + 1, tuple(dict.fromkeys(request.nodes))
         ports = [addresses.shifted(at, FIRST, number) for one in members.values() for at in (one.client, one.admin, one.peer)]
-        in_part = ", ".join(one.cluster[:8] for one in claims.all_claims(self._txn) if one.holdings.in_part and not known)
+        in_part = ", ".join(one.cluster[:8] for one in positions.all_positions(self._txn) if one.holdings.in_part and not known)
         refusals = {
             f"the mirror {in_part} was created with --volume, and cannot follow several Raft groups. Stop it, and run `keelfs "
             "mirror forget`; a new mirror with --store and --only copies the data of single volumes": in_part,

@@ -11,7 +11,7 @@ from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import reads
 from keelfs.core.access.grant import Mode
-from keelfs.core.cluster import chosen, claims, mirror, succession
+from keelfs.core.cluster import chosen, mirror, positions, succession
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.changelog.block import Damaged
@@ -154,7 +154,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror")
         if at.cluster == request.cluster:
             return changelog_pb2.FollowOwnerReply(index=at.index)  # it follows that cluster already
-        claims.check(self._resources.cluster_id(), request.source)
+        positions.check(self._resources.cluster_id(), request.source)
         try:
             if not request.cluster and await new_source.is_at(self._resources, at.cluster, request.source):
                 await new_source.relocate(self._resources, at.cluster, request.source)
@@ -289,7 +289,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if leader_state.mirroring.reports is not None:
             return await leader_state.mirroring.reports.pass_on(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
-        held = claims.holdings_in(request)
+        held = positions.holdings_in(request)
         counts = await leader_state.mirroring.followed_by.report(
             request.cluster,
             request.source,

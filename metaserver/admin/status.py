@@ -103,7 +103,7 @@ def orphan_count(txn: ReadTxn) -> int:
 
 
 def _mirrors(resources: ServerResources, leader_state: LeaderState | None) -> list[changelog_pb2.KnownMirror]:
-    """None at a mirror, whose claims are its source's, and none if a claim is damaged."""
+    """None at a mirror, whose positions are its source's, and none if a position is damaged."""
     try:
         if mirror.find(resources.store) is not None:
             return []

@@ -19,7 +19,7 @@ from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
-from keelfs.core.cluster import claims, mirror, succession
+from keelfs.core.cluster import mirror, positions, succession
 from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -144,7 +144,7 @@ class Leadership:
         """Handle a change of role: `leading` says whether this node leads now."""
         self._asking.cancel()
         store = self._resources.store
-        if leading and mirror.find(store) is None and succession.fence(store) is None and any(claims.all_claims(store)):
+        if leading and mirror.find(store) is None and succession.fence(store) is None and any(positions.all_positions(store)):
             self._change(leading=False)
             self._asking.start(self._ask_and_begin())
         else:

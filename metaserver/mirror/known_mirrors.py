@@ -1,12 +1,12 @@
 """The mirrors of this cluster, as its leader knows them: how far each has come, and which deleted data must be kept for it.
 
 Each mirror reports once a second up to which index it has everything. The reports are kept in memory. They are written to the
-state (core/claims.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was logged
+state (core/cluster/positions.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was logged
 meanwhile. So a mirror adds almost nothing to the log. A new leader's knowledge may be that much older, so it keeps slightly
 more data.
 
 Objects that the slowest mirror may still need are not handed out for deletion. When a mirror is further behind than the
-retention, silent or not, its claim lapses, until it has caught up. No claim lapses in the first moments of a leadership, so
+retention, silent or not, its retention lapses, until it has caught up. No retention lapses in the first moments of a leadership, so
 that mirrors can report after the source itself was away.
 """
 
@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import machine, reads
-from keelfs.core.cluster import claims, moves
-from keelfs.core.cluster.claims import NOTHING, Holdings, MirrorClaim
+from keelfs.core.cluster import moves, positions
+from keelfs.core.cluster.positions import NOTHING, Holdings, MirrorPosition
 from keelfs.core.data import sources
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
@@ -93,8 +93,8 @@ class Mirrors:
         self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "", held: Holdings = NOTHING
     ) -> bool:
         """Handle a mirror's report that it has everything up to `index`, which has the timestamp `now_ns`. Returns whether its
-        claim counts. Raises ReplicationError, FsError."""
-        claims.check(cluster, source, node, held)
+        position counts. Raises ReplicationError, FsError."""
+        positions.check(cluster, source, node, held)
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
@@ -105,18 +105,22 @@ class Mirrors:
         self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through)
         if complete:
             self._complete_s[cluster] = self._clock()
-        claim = next((one for one in claims.all_claims(self._txn) if one.cluster == cluster), None)
+        position = next((one for one in positions.all_positions(self._txn) if one.cluster == cluster), None)
         at_s, changes = self._noted.get(cluster, (-NOTE_S, -1))
-        due = index > claim.index and changes != self._changes and self._clock() - at_s >= NOTE_S if claim is not None else True
-        if claim is None or (claim.source, claim.node, claim.holdings) != (source, node, held) or due:
+        due = (
+            index > position.index and changes != self._changes and self._clock() - at_s >= NOTE_S
+            if position is not None
+            else True
+        )
+        if position is None or (position.source, position.node, position.holdings) != (source, node, held) or due:
             self._noted[cluster] = (self._clock(), self._changes if complete else -1)
             note = ops.NoteMirror(cluster, source, index, now_ns, node, *held)
-            result = await self._writes.call(note, can_wait=claim is not None)
+            result = await self._writes.call(note, can_wait=position is not None)
             if result.errno:
                 self._last_reports.pop(cluster, None)
                 self._complete_s.pop(cluster, None)
                 raise FsError(result.errno, result.detail)
-            if claim is None:
+            if position is None:
                 _log.info("a mirror follows this cluster", mirror=cluster, source=source, index=index)
         return cluster not in self._lapsed
 
@@ -129,9 +133,9 @@ class Mirrors:
 
     def progress(self) -> Iterator[MirrorProgress]:
         """Every mirror with its latest known position."""
-        for claim in claims.all_claims(self._txn):
-            known = _noted(claim)._replace(lapsed=claim.cluster in self._lapsed)
-            if (last := self._last_reports.get(claim.cluster)) is not None:
+        for position in positions.all_positions(self._txn):
+            known = _noted(position)._replace(lapsed=position.cluster in self._lapsed)
+            if (last := self._last_reports.get(position.cluster)) is not None:
                 silent_s = self._clock() - last.at_s
                 known = known._replace(index=last.index, has_ns=last.has_ns, silent_s=silent_s, through=last.through)
             yield known
@@ -156,11 +160,11 @@ class Mirrors:
 
     @property
     def lapsed(self) -> list[str]:
-        """The mirrors whose claims have lapsed."""
+        """The mirrors whose retention has lapsed."""
         return sorted(self._lapsed)
 
     def look(self) -> None:
-        """Update which claims have lapsed."""
+        """Update whose retention has lapsed."""
         newest_ns, now_s = machine.last_time(self._txn), self._clock()
         late = {one.cluster: one for one in self.progress() if newest_ns - one.has_ns > self._retention_ns}
         self._late_since = {cluster: self._late_since.get(cluster, now_s) for cluster in late}
@@ -179,11 +183,13 @@ class Mirrors:
 
 def described_from_state(txn: ReadTxn, newest: int) -> Iterator[changelog_pb2.KnownMirror]:
     """Like `Mirrors.described`, on a node that does not lead. `newest`: the index of its newest record."""
-    return (_described(txn, _noted(claim), newest) for claim in claims.all_claims(txn))
+    return (_described(txn, _noted(position), newest) for position in positions.all_positions(txn))
 
 
-def _noted(claim: MirrorClaim) -> MirrorProgress:
-    return MirrorProgress(claim.cluster, claim.source, claim.index, claim.now_ns - 1, None, False, holdings=claim.holdings)
+def _noted(position: MirrorPosition) -> MirrorProgress:
+    return MirrorProgress(
+        position.cluster, position.source, position.index, position.now_ns - 1, None, False, holdings=position.holdings
+    )
 
 
 def _described(txn: ReadTxn, known: MirrorProgress, newest: int) -> changelog_pb2.KnownMirror:
@@ -211,11 +217,11 @@ def _lacks(txn: ReadTxn, known: MirrorProgress) -> Iterator[tuple[str, str]]:
     covers, incomplete = set(known.holdings.covers), set(known.holdings.incomplete)
     arriving = {volume for volume, move in moves.all_moves(txn) if move.arrived_ns > known.has_ns} if covers else set()
     for volume in reads.volumes(txn) if covers else ():
-        if not volume.is_live or not covers & {claims.ALL, volume.name}:
+        if not volume.is_live or not covers & {positions.ALL, volume.name}:
             continue
         if volume.id in arriving:
             yield volume.name, "has not copied this volume yet"
-        elif incomplete & {claims.EVERY_VOLUME, volume.id}:
+        elif incomplete & {positions.EVERY_VOLUME, volume.id}:
             yield volume.name, "lacks blocks, or may lose them; run `keelfs mirror status` there"
         elif sources.has_any(volume.settings_json):
             yield volume.name, "lacks the data that was imported in place"

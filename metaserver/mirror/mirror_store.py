@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
 from keelfs.core import footprint, keys
-from keelfs.core.cluster import catalog, chosen, claims, mirror
+from keelfs.core.cluster import catalog, chosen, mirror, positions
 from keelfs.core.cluster.chosen import Chosen
 from keelfs.core.data import extents
 from keelfs.core.declaration import Does
@@ -178,7 +178,7 @@ class Copying:
         at = mirror.find(self._txn)
         if at is None or at.store is None or at.store.url != told.store:
             raise FsError(errno.ESTALE, "the mirror's store was changed")
-        incomplete = tuple(told.incomplete) if len(told.incomplete) <= claims.COVERS_MAX else (claims.EVERY_VOLUME,)
+        incomplete = tuple(told.incomplete) if len(told.incomplete) <= positions.COVERS_MAX else (positions.EVERY_VOLUME,)
         progress = ops.MirrorStore(told.store, told.data_index, told.data_ns, incomplete=incomplete)
         if told.data_index and at.store.is_changed_by(progress):
             await self._propose(progress)

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from typing import Any
 
 from keelfs.base.log import get_logger
-from keelfs.core.cluster import claims, mirror
+from keelfs.core.cluster import mirror, positions
 from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
@@ -37,7 +37,7 @@ async def is_at(resources: ServerResources, cluster: str, addresses: str) -> boo
 async def relocate(resources: ServerResources, cluster: str, addresses: str) -> None:
     """Record new addresses of the source, which has this id. A new leadership then uses them. Raises FsError,
     ReplicationError."""
-    claims.check(cluster, addresses)
+    positions.check(cluster, addresses)
     await _propose(resources, [MirrorSource(cluster, addresses)], advice="try again")
     _log.info("the source has new addresses", source=addresses)
 

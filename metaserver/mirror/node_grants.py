@@ -10,8 +10,8 @@ from keelfs.core import entry as ops
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role
-from keelfs.core.cluster import claims, succession
-from keelfs.core.cluster.claims import MirrorClaim
+from keelfs.core.cluster import positions, succession
+from keelfs.core.cluster.positions import MirrorPosition
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
@@ -25,18 +25,18 @@ async def add_own(resources: ServerResources, writes: Writes) -> None:
                 await writes.call(ops.AddGrant(grants.encode(Grant(NODE + name, Role.MIRROR))))
 
 
-def may_be_promoted(policy: Policy, claim: MirrorClaim) -> bool:
-    """Whether the source believes this mirror if it says that it was promoted. Without TLS, a claim names no node."""
-    held = policy.grants_of_name(claim.node)
-    return not claim.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)
+def may_be_promoted(policy: Policy, position: MirrorPosition) -> bool:
+    """Whether the source believes this mirror if it says that it was promoted. Without TLS, a position names no node."""
+    held = policy.grants_of_name(position.node)
+    return not position.node or any(one.role in (Role.ADMIN, Role.MIRROR) and one.mode is Mode.READ_WRITE for one in held)
 
 
 def require_may_report(resources: ServerResources, cluster: str, node: str) -> None:
-    """Raise Denied if a read-only mirror would replace the claim of one that may be promoted."""
+    """Raise Denied if a read-only mirror would replace the position of one that may be promoted."""
 
     def has(name: str, *roles: Role) -> bool:
         return any(one.role in roles and one.mode is Mode.READ_WRITE for one in resources.policy.grants_of_name(name))
 
-    owners = [one.node for one in claims.all_claims(resources.store) if one.cluster == cluster]
+    owners = [one.node for one in positions.all_positions(resources.store) if one.cluster == cluster]
     if owners and has(owners[0], Role.MIRROR) and not has(node, Role.MIRROR, Role.ADMIN):
         raise Denied(f"{node} needs a read-write mirror grant to report for the mirror of {owners[0]}")

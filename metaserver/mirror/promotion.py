@@ -17,7 +17,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.base.tasks import cancel_all
 from keelfs.core import entry as ops
-from keelfs.core.cluster import claims, succession
+from keelfs.core.cluster import positions, succession
 from keelfs.core.cluster.succession import Handover
 from keelfs.core.entry import Result
 from keelfs.core.errors import FsError
@@ -42,8 +42,8 @@ _REFUSED_S: Final = 60.0
 async def successor(resources: ServerResources) -> Any:
     """The StandingReply of a mirror that has replaced this cluster. None if no mirror that answers in time has."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
-    trusted = [claim for claim in claims.all_claims(resources.store) if may_be_promoted(resources.policy, claim)]
-    others = [(OtherCluster(claim.source, resources.config.tls), claim.source) for claim in trusted]
+    trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
+    others = [(OtherCluster(position.source, resources.config.tls), position.source) for position in trusted]
     asked = [
         asyncio.create_task(other.at(node, "Standing", request, ASK_S))
         for other, source in others
@@ -121,7 +121,7 @@ class Siblings:
 
     async def run(self) -> None:
         backoff = Backoff(RetryPolicy(TELL_S, _REFUSED_S))
-        while waiting := [one for one in claims.all_claims(self._resources.store) if one.cluster not in self._told]:
+        while waiting := [one for one in positions.all_positions(self._resources.store) if one.cluster not in self._told]:
             await asyncio.gather(*(self._tell(one.cluster, one.source) for one in waiting))
             await asyncio.sleep(backoff.next())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, NamedTuple
 
-from keelfs.core.cluster import claims
+from keelfs.core.cluster import positions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -29,7 +29,7 @@ def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
 
 def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> Cover | None:
     """The one of a Raft group's mirrors that lacks the least of a volume. None if none copies it to a store of its own."""
-    copying = [one for one in mirrors if not one.announced and (claims.ALL in one.covers or volume in one.covers)]
+    copying = [one for one in mirrors if not one.announced and (positions.ALL in one.covers or volume in one.covers)]
     found = [Cover(one, None if volume in one.lacks else lacks_s(one)) for one in copying]
     return min(found, key=_rank, default=None)
 

@@ -12,7 +12,7 @@ import pytest
 
 from keelfs.core import invariants
 from keelfs.core.access.grant import Mode, Role
-from keelfs.core.cluster import claims
+from keelfs.core.cluster import positions
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
@@ -68,14 +68,14 @@ async def test_removing_a_tree_does_not_hide_its_changes_from_the_audit(tmp_path
         assert b"/home/dir/evil" in [one.path for one in await changes(admin, volume="vol", path=b"home", after=after)]
 
 
-async def test_a_read_only_mirror_takes_neither_a_claim_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:
+async def test_a_read_only_mirror_takes_neither_a_position_nor_the_limits_of_an_administrator(tmp_path: Path) -> None:
     async with secured(tmp_path, sessions_max=4) as site, line(site.client("good")) as good, line(site.client("bad")) as bad:
         scene = await Scene().build(site)
         await site.grant("good", Role.MIRROR)
         await site.grant("bad", Role.MIRROR, mode=Mode.READ_ONLY)
         await good.ok("Mirror.Report", cluster="c1", source="127.0.0.1:1", index=1, now_ns=1)
         await bad("Mirror.Report", cluster="c1", source="127.0.0.1:2", index=1 << 60, now_ns=1 << 62)
-        assert [one.node for one in claims.all_claims(site.server.store)] == ["good"]
+        assert [one.node for one in positions.all_positions(site.server.store)] == ["good"]
         admin = pb.OnBehalf(identity="admin", grant_json=scene.admin.attached.grant_json)
         await site.client("bad").peer(relayed=True, on_behalf=admin)
         with pytest.raises(Disconnected, match="limit of 2 sessions"):

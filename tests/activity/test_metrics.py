@@ -11,7 +11,7 @@ import pytest
 
 from bench.sessions.reports import latency
 from keelfs.core import entry as ops
-from keelfs.core.cluster import claims, mirror
+from keelfs.core.cluster import mirror, positions
 from keelfs.csi.metrics import PLUGIN
 from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
@@ -33,7 +33,7 @@ from tests.waiting import let_pass, until
 OF_NODES = ("Every process", "Every node")
 OF_LEADERS = (*OF_NODES, "The leader", "The leader's sums of all mounts")
 OF_MIRRORS = "The leader of a mirror"
-COVERS_ALL = claims.Holdings(own_store=True, covers=(claims.ALL,))
+COVERS_ALL = positions.Holdings(own_store=True, covers=(positions.ALL,))
 WORK = {"operations": {"read": latency(3, 0.002)}, "meta": latency(1, 0.002), "store": {"get": latency(2, 0.3)}}
 
 
@@ -104,7 +104,7 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
         settings = await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
         await call.ok("Admin.NoteRehearsal", archive=settings.archive, error="a gap")
-        held = claims.Holdings(own_store=True, covers=("vol", "b"))
+        held = positions.Holdings(own_store=True, covers=("vol", "b"))
         await harness.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=held)
         found = await scrape(harness.server)
         assert found.values("keelfs_volume_unprotected", loss="servers") == [0, 0]

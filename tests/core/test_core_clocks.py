@@ -7,7 +7,7 @@ from core_world import SECOND, World
 
 from keelfs.core import entry as e
 from keelfs.core import machine, reads
-from keelfs.core.cluster import claims
+from keelfs.core.cluster import positions
 from keelfs.core.entry import ROOT, Entry, Item, Result
 from keelfs.core.model import Inode, Limits
 from keelfs.core.tree import trash
@@ -119,9 +119,11 @@ def test_a_sweep_spares_a_file_that_was_created_after_its_list_while_the_clock_w
 
 
 @WRONG
-def test_the_claim_of_a_mirror_has_the_steady_time(wrong_ns: int) -> None:
+def test_the_position_of_a_mirror_has_the_steady_time(wrong_ns: int) -> None:
     world = Clocked()
     world.wrong_ns = wrong_ns
     has_ns = world.now_ns
     world.serve(e.NoteMirror("mirror", "host:1", world.index, has_ns))
-    assert [(one.now_ns, one.reported_ns) for one in claims.all_claims(world.txn)] == [(has_ns, machine.last_time(world.txn))]
+    assert [(one.now_ns, one.reported_ns) for one in positions.all_positions(world.txn)] == [
+        (has_ns, machine.last_time(world.txn))
+    ]

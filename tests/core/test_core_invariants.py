@@ -12,7 +12,7 @@ from staged_clone import StagedClone
 
 from keelfs.core import codec, invariants, keys, quarantine
 from keelfs.core import entry as e
-from keelfs.core.cluster import claims, succession
+from keelfs.core.cluster import positions, succession
 from keelfs.core.codec import Ledger
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT
@@ -222,8 +222,8 @@ DAMAGE = {
         put(keys.clone(1, 2), codec.encode_clone(codec.KeptClone(1, 23, 3, 1))),
     ],
     40: [
-        put(keys.mirrored_by("m"), claims.encode(claims.MirrorClaim("m", "h:1", 1, 1 << 62, 1 << 62))),
-        put(keys.mirrored_by("m"), claims.encode(claims.MirrorClaim("m", "h:1", 1, 2, 1))),
+        put(keys.mirrored_by("m"), positions.encode(positions.MirrorPosition("m", "h:1", 1, 1 << 62, 1 << 62))),
+        put(keys.mirrored_by("m"), positions.encode(positions.MirrorPosition("m", "h:1", 1, 2, 1))),
     ],
     41: [
         lambda data: data.update(

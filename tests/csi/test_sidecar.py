@@ -240,7 +240,7 @@ async def test_a_claim_that_cannot_be_judged_stops_only_a_pod_that_asks_for_side
 
 
 async def test_claims_beyond_the_limit_are_not_skipped_silently(server, api, monkeypatch):
-    monkeypatch.setattr(admission, "CLAIMS_MAX", 1)
+    monkeypatch.setattr(admission, "MIRRORS_MAX", 1)
     assert "only the first 1 claims" in (await review(api, pod("app", "data", "more")))["warnings"][0]
 
 

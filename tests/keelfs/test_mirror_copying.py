@@ -17,7 +17,7 @@ from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
 from keelfs.admin.stores.mirror_store import claim
 from keelfs.base.errors import ClientError
 from keelfs.base.rate import Pace
-from keelfs.core.cluster.claims import EVERY_VOLUME
+from keelfs.core.cluster.positions import EVERY_VOLUME
 from keelfs.objects import block, ownership, policies, sharing
 from keelfs.objects.block import BlockId
 from keelfs.objects.garbage import Kind, Needed, SliceSet

@@ -6,7 +6,7 @@ import pytest
 
 from keelfs.core import codec, keys, machine
 from keelfs.core import entry as ops
-from keelfs.core.cluster import claims
+from keelfs.core.cluster import positions
 from keelfs.core.entry import Entry, Item
 from keelfs.core.errors import FsError
 from keelfs.metaserver.mirror import site_loss
@@ -53,7 +53,7 @@ class Source:
 
     async def hear_all(self, index=0, at_s=0, **held):
         """A mirror whose own store gets all volumes, and has their data up to this entry, or else up to the last."""
-        holdings = claims.Holdings(own_store=True, covers=(claims.ALL,))._replace(**held)
+        holdings = positions.Holdings(own_store=True, covers=(positions.ALL,))._replace(**held)
         await self.mirrors.report("m", "host:1", index or self.index, int((at_s or self.now_s) * 10**9), held=holdings)
 
     def loss_s(self, volume):
@@ -125,7 +125,7 @@ async def test_a_new_leader_keeps_what_the_one_before_did():
     assert source.needed_s == source.now_s
 
 
-async def test_a_mirror_that_stays_away_loses_its_claim_and_gets_it_back():
+async def test_a_mirror_that_stays_away_loses_its_retention_and_gets_it_back():
     source = Source()
     source.write()
     assert await source.hear()
@@ -218,14 +218,14 @@ async def test_a_mirror_does_not_cover_lost_blocks_or_data_that_was_imported_in_
     assert [source.loss_s(name) is None for name in ("sound", "imported", "damaged")] == [False, True, True]
     source.begin()
     assert source.loss_s("damaged") is None
-    await source.hear_all(incomplete=(claims.EVERY_VOLUME,))
+    await source.hear_all(incomplete=(positions.EVERY_VOLUME,))
     assert source.loss_s("sound") is None
 
 
-@pytest.mark.parametrize("covers", [("a",) * (claims.COVERS_MAX + 1), ("a" * 65,), ("\0",)])
+@pytest.mark.parametrize("covers", [("a",) * (positions.COVERS_MAX + 1), ("a" * 65,), ("\0",)])
 async def test_the_list_of_a_mirrors_volumes_is_bounded(covers):
     with pytest.raises(FsError):
-        await Source().mirrors.report("m", "h:1", 1, 1, held=claims.Holdings(covers=covers))
+        await Source().mirrors.report("m", "h:1", 1, 1, held=positions.Holdings(covers=covers))
 
 
 @pytest.mark.parametrize(
@@ -235,22 +235,22 @@ async def test_what_names_no_cluster_is_refused(cluster, where):
     source = Source()
     with pytest.raises(FsError):
         await source.mirrors.report(cluster, where, 1, 1)
-    assert not any(claims.all_claims(source.store))
+    assert not any(positions.all_positions(source.store))
 
 
 async def test_the_number_of_mirrors_is_bounded():
     source = Source()
-    for number in range(claims.CLAIMS_MAX):
+    for number in range(positions.MIRRORS_MAX):
         await source.hear(f"m{number}")
     with pytest.raises(FsError, match="forget"):
         await source.hear("one more")
-    assert len(list(source.mirrors.progress())) == claims.CLAIMS_MAX
+    assert len(list(source.mirrors.progress())) == positions.MIRRORS_MAX
 
 
 async def test_the_time_of_the_state_bounds_what_a_mirror_says():
     source = Source()
     source.write()
     await source.mirrors.report("m", "h:1", 10**9, 1 << 62)
-    [claim] = claims.all_claims(source.store)
-    assert claim.now_ns <= codec.decode_counter(source.store.get(keys.TIME))
+    [position] = positions.all_positions(source.store)
+    assert position.now_ns <= codec.decode_counter(source.store.get(keys.TIME))
     assert source.needed_s <= source.now_s

@@ -19,8 +19,8 @@ from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import Group, Place
-from keelfs.core.cluster.claims import Holdings
 from keelfs.core.cluster.moves import Phase
+from keelfs.core.cluster.positions import Holdings
 from keelfs.core.entry import KeyChange, Repair
 from keelfs.core.ops.repair import digest
 from keelfs.metaserver.groups import addresses, referrals

@@ -41,7 +41,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.core.cluster import chosen, claims
+from keelfs.core.cluster import chosen, positions
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, policies, sharing
@@ -403,7 +403,7 @@ class MirrorCopier:
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
             trouble=self._trouble or self._hazard,
-            incomplete=[claims.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
+            incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
         )
         self._told_s = self._clock()
         if told != self._told:

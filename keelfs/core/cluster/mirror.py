@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
-from keelfs.core.cluster import backups, chosen, claims, forks, moves, succession
+from keelfs.core.cluster import backups, chosen, forks, moves, positions, succession
 from keelfs.core.cluster.chosen import Part
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
@@ -54,7 +54,7 @@ class Store(NamedTuple):
     """A mirror's own object store. If it is `whole`, it has all data that the metadata referred to at source index `index`. If
     not, `index` is the mirror's position when it got the store, and the initial copy is not complete. `only` lists what is
     copied: a volume (VOLUME) or the files below a directory (VOLUME/INODE, chosen.py); empty = everything. `incomplete`: the
-    exceptions to `whole`, as in claims.Holdings."""
+    exceptions to `whole`, as in positions.Holdings."""
 
     url: str
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -77,7 +77,7 @@ class Mirror(NamedTuple):
     """`index`, `digest` and `now_ns` are those of the last applied record. `cluster` is the source's id, `source` the addresses
     of its nodes. `halted` is the reason why nothing more is applied; empty = not halted. `through` has the addresses of the
     mirror that supplies the records; empty = the source itself. `volumes` lists the mirrored volumes; empty = all. `site`
-    is as in claims.Holdings."""
+    is as in positions.Holdings."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     digest: bytes
@@ -142,17 +142,17 @@ def needs(txn: ReadTxn) -> tuple[int, int]:
     return at.store.index, at.store.now_ns
 
 
-def holdings(txn: ReadTxn, at: Mirror) -> claims.Holdings:
+def holdings(txn: ReadTxn, at: Mirror) -> positions.Holdings:
     """What the mirror has up to the record that `needs` gives. A list of volumes that is too long is cut."""
     covers: Sequence[str] = ()
     if at.store is not None and at.store.whole:
-        covers = at.store.only or (claims.ALL,)
+        covers = at.store.only or (positions.ALL,)
         if at.volumes:
             records = [(number, txn.get(keys.volume(number))) for number in at.volumes]
             names = [codec.decode_volume(number, value).name for number, value in records if value is not None]
             covers = [name for name in names if chosen.of_volume(at.store.only, name) is Part.ALL]
-    whole = [one for one in covers if "/" not in one][: claims.COVERS_MAX]
-    held = claims.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
+    whole = [one for one in covers if "/" not in one][: positions.COVERS_MAX]
+    held = positions.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
     return held if at.store is None else held._replace(incomplete=at.store.incomplete)
 
 

@@ -24,7 +24,7 @@ from typing import Final
 
 from keelfs.core import codec, entry, keys
 from keelfs.core.chain import DIGEST_BYTES
-from keelfs.core.cluster import claims
+from keelfs.core.cluster import positions
 from keelfs.core.context import Context
 from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState, FsError
@@ -121,8 +121,8 @@ def text(turn: Handover) -> str:
 def replace(txn: WriteTxn, ctx: Context, op: entry.Fence) -> Result:
     """Fence this cluster. `first`: the entry of the fence; count 1: the fence is new. Raises FsError: EEXIST if another cluster
     was first, EINVAL if the epoch is not above this cluster's."""
-    claims.check(op.cluster, op.source)
-    if op.epoch > EPOCH_MAX or len(op.digest) > DIGEST_BYTES or len(op.clients) > claims.SOURCE_MAX:
+    positions.check(op.cluster, op.source)
+    if op.epoch > EPOCH_MAX or len(op.digest) > DIGEST_BYTES or len(op.clients) > positions.SOURCE_MAX:
         raise FsError(errno.EINVAL, "invalid epoch or record")
     before = fence(txn)
     if before is not None:

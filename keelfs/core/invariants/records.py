@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.access import grant, grant_table
-from keelfs.core.cluster import backups, claims, formats, mirror, moves, succession
+from keelfs.core.cluster import backups, formats, mirror, moves, positions, succession
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
@@ -154,7 +154,7 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.BUDGET: Kind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
     keys.QUEUE: Kind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
-    keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
+    keys.MIRRORED_BY: Kind(1, positions.CLUSTER_MAX, positions.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
     keys.SNAPSHOT: _exactly(_U32 + 2, _value(catalog.decode)),
     keys.SNAPSHOT_NAME: Kind(_U32 + _U64 + 1, _U32 + _U64 + NAME_MAX, _value(codec.decode_counter)),

@@ -1,11 +1,11 @@
-"""Claims of mirrors, and ownership of the data: I40 and I41."""
+"""Positions of mirrors, and ownership of the data: I40 and I41."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from keelfs.core import codec, keys
-from keelfs.core.cluster import claims, succession
+from keelfs.core.cluster import positions, succession
 from keelfs.core.invariants.state import State, Violation
 
 
@@ -13,10 +13,11 @@ def check(state: State) -> Iterator[Violation]:
     time = state.get(keys.TIME)
     now_ns = codec.decode_counter(time) if time is not None else 0
     for key, value in state.pairs(keys.MIRRORED_BY):
-        claim = claims.decode(key, value)
-        if not claim.now_ns <= claim.reported_ns <= now_ns:
+        position = positions.decode(key, value)
+        if not position.now_ns <= position.reported_ns <= now_ns:
             yield Violation(
-                40, f"the mirror {claim.cluster} has what there was at {claim.now_ns}, and the newest entry is of {now_ns}"
+                40,
+                f"the mirror {position.cluster} has what there was at {position.now_ns}, and the newest entry is of {now_ns}",
             )
     fence, epoch = state.get(keys.FENCE), state.get(keys.EPOCH)
     if fence is None or epoch is None:

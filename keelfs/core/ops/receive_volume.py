@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys, numbers, volumes
-from keelfs.core.cluster import claims, move_keys, moves, succession
+from keelfs.core.cluster import move_keys, moves, positions, succession
 from keelfs.core.cluster.moves import Move, Phase, Ticket
 from keelfs.core.context import Context, load_in
 from keelfs.core.entry import RaiseNumbers, ReceiveVolume, Result
@@ -151,7 +151,7 @@ def _activate(txn: WriteTxn, op: ReceiveVolume, move: Move) -> tuple[Move, bool]
     if move.moves > op.moves:
         return move, False
     _require_arriving(op, move)
-    if op.batch != move.batches or not op.batch or max(len(op.owner), len(op.owner_in)) > claims.CLUSTER_MAX:
+    if op.batch != move.batches or not op.batch or max(len(op.owner), len(op.owner_in)) > positions.CLUSTER_MAX:
         raise FsError(errno.ESTALE, f"it has {move.batches} batches of keys, not {op.batch}")
     volume = codec.decode_volume(op.volume, txn.get(keys.volume(op.volume)) or b"")
     load_in(txn, op.volume, volume.root)

@@ -1,4 +1,4 @@
-"""Removes invalid claims of mirrors (I40); the mirrors send them again. A fence with a wrong epoch (I41) stays a fence."""
+"""Removes invalid positions of mirrors (I40); the mirrors send them again. A fence with a wrong epoch (I41) stays a fence."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from keelfs.core import codec, keys
 from keelfs.core.cluster import succession
-from keelfs.core.cluster.claims import decode
+from keelfs.core.cluster.positions import decode
 from keelfs.core.invariants import State
 from keelfs.core.repair.planned_changes import Notes, PlannedChanges
 
@@ -15,10 +15,10 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
     time = state.get(keys.TIME)
     now_ns = codec.decode_counter(time) if time is not None else 0
     for key, value in list(state.pairs(keys.MIRRORED_BY)):
-        claim = decode(key, value)
-        if not claim.now_ns <= claim.reported_ns <= now_ns:
+        position = decode(key, value)
+        if not position.now_ns <= position.reported_ns <= now_ns:
             planned.delete(key)
-            notes.made(f"the progress of mirror {claim.cluster} was reset; the mirror reports it again")
+            notes.made(f"the progress of mirror {position.cluster} was reset; the mirror reports it again")
     fence, epoch = succession.fence(planned), succession.epoch(planned)
     if fence is not None and fence.epoch <= epoch:
         planned.put(keys.FENCE, succession.encode(replace(fence, epoch=epoch + 1)))

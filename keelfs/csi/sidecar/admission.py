@@ -14,7 +14,7 @@ from keelfs.csi.names import DRIVER
 from keelfs.csi.parameters import ClassParameters, MountSettings, VolumeAttributes
 from keelfs.csi.sidecar import injection, layout
 
-CLAIMS_MAX: Final = 64
+MIRRORS_MAX: Final = 64
 _LOOK_UP_S: Final = 6.0
 _LIMIT_RANGES_S: Final = 3.0  # the API server waits for 10 s in all
 _CLAIM_WAITS_S: Final = (0.0, 0.5, 1.0)  # a claim may be created just after its pod
@@ -34,9 +34,9 @@ async def review(api: Api, request: Json, template: injection.Template) -> Json:
     label = (pod["metadata"].get("labels") or {}).get(layout.WANTED)
     if request["operation"] != "CREATE" or request["kind"]["kind"] != "Pod" or label == "false":
         return response
-    claims = list(injection.used_claims(pod).items())[: CLAIMS_MAX + 1]
-    found = await asyncio.gather(*(_look_up(api, request["namespace"], pod, *one) for one in claims[:CLAIMS_MAX]))
-    found.append(_Unknown(f"sidecars serve only the first {CLAIMS_MAX} claims of a pod"))
+    claims = list(injection.used_claims(pod).items())[: MIRRORS_MAX + 1]
+    found = await asyncio.gather(*(_look_up(api, request["namespace"], pod, *one) for one in claims[:MIRRORS_MAX]))
+    found.append(_Unknown(f"sidecars serve only the first {MIRRORS_MAX} claims of a pod"))
     settings, warnings = {}, []
     try:
         for (volume, _), one in zip(claims, found, strict=False):

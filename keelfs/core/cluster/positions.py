@@ -1,10 +1,10 @@
-"""Claims: which clusters mirror this one, and up to which index each has everything it needs.
+"""Positions of mirrors: which clusters mirror this one, and up to which index each has everything it needs.
 
     MIRRORED_BY   version u8 | index u64 | time i64 | reported i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
-Objects of files that were removed after the oldest claim are kept, because a reader at that mirror may still need them
-(delete_assignments.py). The leader writes the claims down from time to time; its own knowledge is more recent (known_mirrors.py).
-The leader also decides which claims still count, because that depends on a setting.
+Objects of files that were removed after the oldest position are kept, because a reader at that mirror may still need them
+(delete_assignments.py). The leader writes the positions down from time to time; its own knowledge is more recent (known_mirrors.py).
+The leader also decides which positions still count, because that depends on a setting.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 VERSION: Final = 1
-CLAIMS_MAX: Final = 64
+MIRRORS_MAX: Final = 64
 CLUSTER_MAX: Final = 64
 SOURCE_MAX: Final = 4096
 COVERS_MAX: Final = 1000
@@ -57,7 +57,7 @@ def holdings_in(told: Any) -> Holdings:
     return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers), tuple(told.incomplete))
 
 
-class MirrorClaim(NamedTuple):
+class MirrorPosition(NamedTuple):
     """`cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The mirror has everything
     up to `index`, which was written at `now_ns`. This was recorded at `reported_ns`."""
 
@@ -70,24 +70,24 @@ class MirrorClaim(NamedTuple):
     holdings: Holdings = NOTHING
 
 
-def encode(claim: MirrorClaim) -> bytes:
-    text = f"{claim.source}\0{claim.node}\0{json.dumps(claim.holdings)}"
-    return _FIXED.pack(VERSION, claim.index, claim.now_ns, claim.reported_ns) + text.encode()
+def encode(position: MirrorPosition) -> bytes:
+    text = f"{position.source}\0{position.node}\0{json.dumps(position.holdings)}"
+    return _FIXED.pack(VERSION, position.index, position.now_ns, position.reported_ns) + text.encode()
 
 
-def decode(key: bytes, value: bytes) -> MirrorClaim:
+def decode(key: bytes, value: bytes) -> MirrorPosition:
     """Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
-        raise CorruptState("the claim of a mirror has an unknown format")
+        raise CorruptState("the position of a mirror has an unknown format")
     _, index, now_ns, reported_ns = _FIXED.unpack_from(value)
     try:
         source, node, held = value[_FIXED.size :].decode().split("\0")
-        return MirrorClaim(key[1:].decode("ascii"), source, index, now_ns, reported_ns, node, _holdings(held))
+        return MirrorPosition(key[1:].decode("ascii"), source, index, now_ns, reported_ns, node, _holdings(held))
     except (ValueError, TypeError) as error:
-        raise CorruptState(f"the claim of a mirror cannot be read: {error}") from error
+        raise CorruptState(f"the position of a mirror cannot be read: {error}") from error
 
 
-@lru_cache(CLAIMS_MAX)  # each report reads all claims
+@lru_cache(MIRRORS_MAX)  # each report reads all positions
 def _holdings(text: str) -> Holdings:
     """Raises ValueError, TypeError."""
     site, announced, in_part, own_store, covers, incomplete = json.loads(text)
@@ -95,8 +95,8 @@ def _holdings(text: str) -> Holdings:
     return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), names, numbers)
 
 
-def all_claims(txn: ReadTxn) -> Iterator[MirrorClaim]:
-    """All claims, in order of the clusters' ids."""
+def all_positions(txn: ReadTxn) -> Iterator[MirrorPosition]:
+    """All positions, in order of the clusters' ids."""
     for key, value in txn.scan(keys.MIRRORED_BY):
         yield decode(key, value)
 
@@ -119,15 +119,15 @@ def note(txn: WriteTxn, ctx: Context, op: NoteMirror) -> Result:
     """Record what a mirror has. The index may go back: a mirror that started again needs more."""
     check(op.cluster, op.source, op.node, held := holdings_in(op))
     key = keys.mirrored_by(op.cluster)
-    if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= CLAIMS_MAX:
-        raise FsError(errno.ENOSPC, f"{CLAIMS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
+    if txn.get(key) is None and sum(1 for _ in txn.scan(keys.MIRRORED_BY)) >= MIRRORS_MAX:
+        raise FsError(errno.ENOSPC, f"{MIRRORS_MAX} clusters mirror this one already; see `keelfs mirror forget`")
     now_ns = min(op.now_ns, ctx.entry_ns)
-    txn.put(key, encode(MirrorClaim(op.cluster, op.source, op.index, now_ns, ctx.entry_ns, op.node, held)))
+    txn.put(key, encode(MirrorPosition(op.cluster, op.source, op.index, now_ns, ctx.entry_ns, op.node, held)))
     return Result(count=1)
 
 
 def forget(txn: WriteTxn, _: Context, op: ForgetMirror) -> Result:
-    """Delete a mirror's claim. count 1: there was one."""
+    """Delete a mirror's position. count 1: there was one."""
     key = keys.mirrored_by(op.cluster)
     if txn.get(key) is None:
         return Result()
