@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from keelfs.admin.stores.store_owner import claim_at
+from keelfs.admin.stores.store_owner import take_ownership_at
 from keelfs.admin_client import AdminClient
 from keelfs.api.client import Client
 from keelfs.api.options import config_of
@@ -35,5 +35,5 @@ async def local_volume(directory: Path) -> AsyncIterator[LocalVolume]:
     (directory / "objects").mkdir()
     async with serving(directory / "server", volume=False) as server, AsyncExitStack() as stack:
         admin = stack.enter_context(closing(AdminClient(server.admin, insecure=True)))
-        await asyncio.to_thread(claim_at, admin, await server.make_volume(store=f"file://{directory}/objects"))
+        await asyncio.to_thread(take_ownership_at, admin, await server.make_volume(store=f"file://{directory}/objects"))
         yield LocalVolume(f"keel://{server.listen}/vol", admin, stack)

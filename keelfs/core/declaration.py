@@ -50,7 +50,7 @@ class Despite(enum.Flag):
     NOTHING = 0
     DAMAGE = enum.auto()  # its volume is in quarantine (quarantine.py)
     FENCE = enum.auto()  # another cluster has replaced this one (cluster/succession.py). It includes LOST_STORE
-    LOST_STORE = enum.auto()  # another cluster has claimed the volume's objects (metaserver/data/store_watch.py)
+    LOST_STORE = enum.auto()  # another cluster has taken ownership of the volume's objects (metaserver/data/store_watch.py)
     MOVE = enum.auto()  # its volume is frozen for a move between Raft groups (cluster/moves.py)
 
 

@@ -90,11 +90,11 @@ class GroupAdmin(ClusterAdmin):
     @answering
     async def SetPlace(self, request: admin_pb2.SetPlaceRequest, call: Call) -> admin_pb2.SetPlaceReply:
         name, writes = request.name[:256], self._leader_state().writes
-        op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.CLAIM)
+        op = Place(request.group, request.moves, request.created_ns).op(name, How.RELEASE if request.release else How.REGISTER)
         result = await writes.call(op, by=call.identity)
         if result.errno == errno.EEXIST and (here := catalog.local_place(self._txn, name)) is not None:
             # The first group's own volumes have no place. Record one, so that the caller learns that its volume is outdated.
-            await writes.call(here.op(name, How.CLAIM))
+            await writes.call(here.op(name, How.REGISTER))
         require_success(result)
         return admin_pb2.SetPlaceReply()
 

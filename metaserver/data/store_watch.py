@@ -2,7 +2,7 @@
 
 Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
-   (`store_lost`), so the next leader knows it too. A claim removes the setting, and so does a record that names the volume.
+   (`store_lost`), so the next leader knows it too. Taking ownership removes the setting, and so does a record that names the volume.
  - A store that does not answer, or has no record, changes nothing.
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.
@@ -113,7 +113,7 @@ class StoreWatch:
                     await asyncio.sleep(0)
 
     async def _look(self, buckets: Buckets, writes: Writes, number: int) -> None:
-        """Look again after each change, because a claim may have crossed it."""
+        """Look again after each change, because a change of ownership may have crossed it."""
         try:
             while (volume := reads.volume(self._txn, number)).is_live:
                 cluster = moves.owner_id(self._txn, number, self._resources.cluster_id())
@@ -131,7 +131,7 @@ class StoreWatch:
 
     def _stranger(self, record: pb.StoreOwner, volume: int) -> str:
         """The owner in a foreign record, for messages. Empty if it is the source that this cluster has replaced, and
-        the record is from before that: `keelfs mirror promote` has not claimed the objects yet."""
+        the record is from before that: `keelfs mirror promote` has not adopted the objects yet."""
         turn = succession.predecessor(self._txn)
         is_promoted = turn is not None and turn.own == self._resources.cluster_id()
         is_former = is_promoted and turn is not None and moves.owner_id(self._txn, volume, turn.cluster) == record.cluster

@@ -66,10 +66,10 @@ class Catalog(abc.ABC):
 
     @abc.abstractmethod
     async def _request(self, op: SetPlace) -> None:
-        """Have the first group execute a claim or a release. Raises FsError, CallFailed, ReplicationError."""
+        """Have the first group execute a registration or a release. Raises FsError, CallFailed, ReplicationError."""
 
     async def settle(self, name: str) -> bool:
-        """Make the catalog agree with this group about a volume: claim its place, or release it if the volume is gone. Returns
+        """Make the catalog agree with this group about a volume: register its place, or release it if the volume is gone. Returns
         whether that is done. Otherwise a later survey tries again."""
         try:
             op = self._correction(name)
@@ -83,7 +83,7 @@ class Catalog(abc.ABC):
         except FsError as error:
             if error.errno != errno.EEXIST:
                 _log.warning("the place of a volume could not be corrected", volume=name, why=error.detail)
-            elif op.how == How.CLAIM:
+            elif op.how == How.REGISTER:
                 _log.error("the catalog has another volume of this name, which clients get", volume=name, why=error.detail)
         except (CallFailed, ReplicationError) as error:
             _log.debug("the place of a volume could not be corrected", volume=name, why=str(error))
@@ -97,7 +97,7 @@ class Catalog(abc.ABC):
         if here == listed or not catalog.exists(txn) or catalog.home(txn, name) != catalog.own_group(txn):
             return None
         if here is not None:
-            return None if listed is None and (here.group, here.moves) == (FIRST, 0) else here.op(name, How.CLAIM)
+            return None if listed is None and (here.group, here.moves) == (FIRST, 0) else here.op(name, How.REGISTER)
         return None if listed is None else listed.op(name, How.RELEASE)
 
     async def _survey(self, now: asyncio.Event) -> None:

@@ -10,7 +10,7 @@ from keelfs.core.entry import CloseSession, Item, Result, SetLock
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving import listed_files
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.metaserver.session.sessions import Sessions
@@ -52,7 +52,7 @@ class LeaderTables(SessionTables):
         session, inode = self.sessions.get(item.session), result.inode
         if inode is None or session is None:
             return
-        if not (result.again or session.changed_subtree) or open_claims.may_reopen(self._txn, session, item.op, inode.ino):
+        if not (result.again or session.changed_subtree) or listed_files.may_reopen(self._txn, session, item.op, inode.ino):
             self.open_files.add(item.session, inode.ino)
 
     def _on_unlocked(self, _: Item, result: Result) -> None:

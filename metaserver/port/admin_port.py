@@ -221,7 +221,7 @@ class _Client(_Side):
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
         self._port.connections[_ABSTRACT + self._name] = Connection(caller, self.abort)
-        if (name := caller.name) and not self._opening.claim(name):
+        if (name := caller.name) and not self._opening.identify(name):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
             return

@@ -233,7 +233,7 @@ class Listener:
     def made(self, transport: asyncio.Transport) -> None:
         self._transports.add(transport)
 
-    def claim(self, opening: Opening, name: str) -> bool:
+    def identify(self, opening: Opening, name: str) -> bool:
         if 2 * operator.countOf(self._names.values(), name) >= self.limits.settled:
             return False
         self._names[opening] = name
@@ -280,9 +280,9 @@ class Opening:
         much, and its source the most."""
         return self._listener.hold(self, size)
 
-    def claim(self, name: str) -> bool:
+    def identify(self, name: str) -> bool:
         """Count the connection for a caller's name. False if the name has half of the port's connections already."""
-        return self._listener.claim(self, name)
+        return self._listener.identify(self, name)
 
     def settled(self) -> None:
         """The connection is not an opening any more."""

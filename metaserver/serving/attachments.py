@@ -27,7 +27,7 @@ from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.serving import open_claims, recorded_paths
+from keelfs.metaserver.serving import listed_files, recorded_paths
 from keelfs.metaserver.serving.role import ServingRole
 from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session import session_limits
@@ -294,7 +294,7 @@ class Attachments:
         share, before = self._budgets.of(permit.caller).share, session.permit
         if before is not None and before.subtree.top != permit.subtree.top:
             session.changed_subtree = True
-        held = await open_claims.accepted(
+        held = await listed_files.accepted(
             self._txn, session, self._permits.guard(permit, session.id), attach.open_inodes, share
         )
         self._sessions.resume(*proof)  # the session may have ended meanwhile

@@ -38,7 +38,7 @@ class OpenFiles:
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
         self._doubted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed
-        self._claimed: dict[int, set[int]] = {}  # and those that only this attach has listed
+        self._newly_listed: dict[int, set[int]] = {}  # and those that only this attach has listed
         #: inode -> its only session, or a set of sessions. Nearly every open file has one.
         self._openers: dict[int, int | set[int]] = {}
         #: Sessions with the inodes for which `_openers` is not up to date yet. These count as held.
@@ -143,14 +143,14 @@ class OpenFiles:
         have given this attach up, and opened them since."""
         self._presumed_by.pop(session, None)  # the session may have another grant now
         before = self._by_session.get(session, set())
-        held = before - self._claimed.get(session, set())
-        self._doubted[session], self._claimed[session] = held - listed, listed - held
+        held = before - self._newly_listed.get(session, set())
+        self._doubted[session], self._newly_listed[session] = held - listed, listed - held
         self._by_session[session] = held | listed
         self._changed(session, before ^ self._by_session[session])
 
     def confirm(self, session: int) -> None:
         """The client uses the stream of its last attach: release the inodes that this has not listed."""
-        self._claimed.pop(session, None)
+        self._newly_listed.pop(session, None)
         if unlisted := self._doubted.pop(session, None):
             self._by_session[session] -= unlisted
             self._changed(session, unlisted)
@@ -158,7 +158,7 @@ class OpenFiles:
     def drop_session(self, session: int) -> None:
         self._restricted.discard(session)
         self._doubted.pop(session, None)
-        self._claimed.pop(session, None)
+        self._newly_listed.pop(session, None)
         self._changed(session, self._by_session.pop(session, set()))
 
     def _changed(self, session: int, inodes: set[int]) -> None:

@@ -85,7 +85,7 @@ class Bucket:
     async def set_up(self, site: Harness, **settings: Any) -> None:
         await site.make_volume(store=self.store.url, **settings)
         await ask(site, lambda client: client.set_backups(self.store.url, KEY))
-        await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol")))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
 
     @asynccontextmanager
     async def served(self, data: Path, **config: Any) -> AsyncIterator[Harness]:

@@ -503,7 +503,7 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
         await ask(site, lambda client: client.set_backups(other.store.url, KEY))
-        await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol")))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         number = await bucket.write(await site.peer(), 2)
         await flush(site)
     shutil.rmtree(bucket.file("ended"))  # as if that store had been away

@@ -163,7 +163,7 @@ def test_neither_a_mirror_nor_a_move_takes_a_bucket_that_deletes(fake: FakeStore
     client.kept_for_backups.return_value = 0
     client.volume.return_value = admin_pb2.Volume(name="main", settings_json=json.dumps({"store": f"file://{tmp_path}"}))
     with pytest.raises(ClientError, match="lifecycle rule"):
-        mirror_store.claim(url, "m", [], adopt=False)
+        mirror_store.take_ownership(url, "m", [], adopt=False)
     with pytest.raises(ClientError, match="lifecycle rule"):
         move(client, "main", url, print)
     client.set_volume.assert_not_called()

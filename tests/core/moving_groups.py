@@ -220,7 +220,7 @@ class Cluster:
             step = replace(step, owner_in=f"id{number}")
             if step.step == Receive.RELEASE and (place := catalog.local_place(target.txn, "vol")) is not None:
                 for group in self.groups.values():
-                    group.serve(place.op("vol", How.CLAIM))
+                    group.serve(place.op("vol", How.REGISTER))
         result = target.serve(step)
         if result.first:
             if len({group.now_ns for group in self.groups.values()}) == 1:

@@ -76,19 +76,19 @@ def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() ->
     world.serve(e.JoinCatalog(1, ()))
     steps = [
         (e.SetPlace("vol", 2, 0, How.RESERVE), errno.EEXIST),  # the first group has it
-        (e.SetPlace("vol", 2, 0, How.CLAIM), errno.EEXIST),
-        (e.SetPlace("vol", 2, 1, How.CLAIM), errno.EEXIST),  # an older volume that has moved
+        (e.SetPlace("vol", 2, 0, How.REGISTER), errno.EEXIST),
+        (e.SetPlace("vol", 2, 1, How.REGISTER), errno.EEXIST),  # an older volume that has moved
         (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
         (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
         (e.SetPlace("kept", 3, 0, How.RESERVE), errno.EEXIST),
-        (e.SetPlace("kept", 3, 1, How.CLAIM), errno.EEXIST),
-        (e.SetPlace("kept", 2, 1, How.CLAIM), 0),  # the newer volume was lost in this group's restore
-        (e.SetPlace("new", 2, 0, How.CLAIM), 0),
-        (e.SetPlace("new", 2, 0, How.CLAIM), 0),
-        (e.SetPlace("new", 3, 0, How.CLAIM), errno.EEXIST),
+        (e.SetPlace("kept", 3, 1, How.REGISTER), errno.EEXIST),
+        (e.SetPlace("kept", 2, 1, How.REGISTER), 0),  # the newer volume was lost in this group's restore
+        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
+        (e.SetPlace("new", 3, 0, How.REGISTER), errno.EEXIST),
         (e.CreateVolume("new", "{}", 0, 0, 0), errno.EEXIST),
-        (e.SetPlace("new", 3, 1, How.CLAIM), 0),
-        (e.SetPlace("new", 2, 0, How.CLAIM), errno.EEXIST),  # a group that was restored from before the move
+        (e.SetPlace("new", 3, 1, How.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, How.REGISTER), errno.EEXIST),  # a group that was restored from before the move
         (e.SetPlace("new", 2, 0, How.RELEASE), errno.EEXIST),
         (e.SetPlace("new", 3, 1, How.RELEASE), 0),
         (e.CreateVolume("new", "{}", 0, 0, 0), 0),
@@ -103,5 +103,5 @@ def test_a_group_does_not_serve_a_volume_that_has_moved_on_without_it() -> None:
     world = World()
     assert catalog.home(world.txn, "vol") == catalog.home(world.txn, "unknown") == 1
     moved = Place(2, 1, reads.volume(world.txn, world.volume).created_ns)
-    world.serve(moved.op("vol", How.CLAIM))
+    world.serve(moved.op("vol", How.REGISTER))
     assert (catalog.home(world.txn, "vol"), catalog.place(world.txn, "vol")) == (2, moved)

@@ -140,7 +140,7 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     assert "later move" in cluster.move_in(source).why
     assert target.keys_of(cluster.volume) == kept
     created_ns = reads.volume(source.txn, cluster.volume).created_ns
-    source.serve(e.SetPlace("vol", 2, 1, catalog.How.CLAIM, created_ns))
+    source.serve(e.SetPlace("vol", 2, 1, catalog.How.REGISTER, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
@@ -467,7 +467,7 @@ async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None
 @pytest.mark.parametrize(
     ("damaged", "op"),
     [
-        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.CLAIM)),
+        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.REGISTER)),
         (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.How.RELEASE)),
         (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
     ],

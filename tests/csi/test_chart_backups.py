@@ -179,7 +179,7 @@ def test_a_ticket_restores_the_cluster_once(chart: Chart, monkeypatch: pytest.Mo
     assert "put your copy into the Secret keelfs-recovery" in chart.refusal()
     chart.api.put(kept)
     with monkeypatch.context() as patched:
-        patched.setattr(cluster_restore, "_claim", lambda *_: 1 / 0)
+        patched.setattr(cluster_restore, "_take_ownership", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             chart.join()
     assert "has restored the cluster, with 2 volumes" in chart.start()

@@ -130,7 +130,7 @@ def test_writers_that_come_and_go_cost_the_streams_little(count: int) -> None:
 
 
 def test_one_stream_uses_many_requests_even_beside_open_small_files() -> None:
-    """Each of these claimed two blocks of the shared memory until it was closed."""
+    """Each of these reserved two blocks of the shared memory until it was closed."""
 
     async def run() -> None:
         mount = Mount()

@@ -26,7 +26,7 @@ from keelfs.gateway.s3 import listing, uploads
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.request import Request, parsed
-from keelfs.gateway.s3.signature import SignatureFields, Signer, claim_of
+from keelfs.gateway.s3.signature import SignatureFields, Signer, signature_of
 from tests.gateway.site import SECRET
 from tests.waiting import let_pass_async, until
 
@@ -70,18 +70,18 @@ def test_a_signature_is_valid_for_a_limited_time() -> None:
         (Request("GET", b"/", {}, header), 900),
         (Request("GET", b"/", query | {"X-Amz-Expires": "60"}, {}), 60),
     ):
-        assert claim_of(request, signed_s + last_s).key == "key"
+        assert signature_of(request, signed_s + last_s).key == "key"
         for later_s in (last_s + 1, -901):
             with pytest.raises(S3Error):
-                claim_of(request, signed_s + later_s)
+                signature_of(request, signed_s + later_s)
 
 
 def test_a_header_cannot_be_signed_twice() -> None:
-    claim, request = SignatureFields("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
+    fields, request = SignatureFields("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
     with pytest.raises(S3Error, match="signature is wrong"):
-        Signer(claim, SECRET).require_request(request)
+        Signer(fields, SECRET).require_request(request)
     with pytest.raises(S3Error, match="each header once"):
-        Signer(replace(claim, signed_headers="a;a;host"), SECRET).require_request(request)
+        Signer(replace(fields, signed_headers="a;a;host"), SECRET).require_request(request)
 
 
 @pytest.mark.parametrize(

@@ -202,7 +202,7 @@ async def test_answers_that_wait_for_their_turn_keep_few_fetched_blocks(scene: S
     monkeypatch.setattr(owner.holdings, "_hashed", watched)
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
     owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
-    with owner.memory.sending.claim(1 << 40):
+    with owner.memory.sending.reserve(1 << 40):
         asked = [(Request(Op.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
         answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *one) for one in asked))
         await until(lambda: all(map(scene.files, refs)))
@@ -331,14 +331,14 @@ async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monke
     await transfers.close()
 
 
-async def test_a_share_grants_claims_in_their_order_and_loses_nothing() -> None:
+async def test_a_share_grants_reservations_in_their_order_and_loses_nothing() -> None:
     share = Share(10, BlockMemory(100))
-    claims = [share.claim(size) for size in (30, 6, 6, 6)]
-    granted = [claim.__enter__() for claim in claims]
+    reservations = [share.reserve(size) for size in (30, 6, 6, 6)]
+    granted = [one.__enter__() for one in reservations]
     assert [one.done() for one in granted] == [True, False, False, False]  # one buffer may have any size
     granted[1].cancel()
-    claims[0].__exit__(None, None, None)
+    reservations[0].__exit__(None, None, None)
     assert ([one.done() for one in granted[2:]], share.used) == ([True, False], 6)
-    for claim in reversed(claims[1:]):
-        claim.__exit__(None, None, None)
+    for one in reversed(reservations[1:]):
+        one.__exit__(None, None, None)
     assert share.used == 0

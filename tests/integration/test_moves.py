@@ -321,7 +321,7 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
         with cluster.admin() as client:
             wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")
             [outdated] = client.of_group(2).own_volumes()
-            store_owner.claim_at(client.of_group(2), outdated)
+            store_owner.take_ownership_at(client.of_group(2), outdated)
             assert client.of_group(2).volume(VOLUME).group == 1
         cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         assert (cluster.mount("mnt") / "new").read_bytes() == data

@@ -14,7 +14,7 @@ import pytest
 
 from keelfs.admin.stores import mirror_copying, mirror_store
 from keelfs.admin.stores.mirror_copying import MirrorCopier, Replacement
-from keelfs.admin.stores.mirror_store import claim
+from keelfs.admin.stores.mirror_store import take_ownership
 from keelfs.base.errors import ClientError
 from keelfs.base.rate import Pace
 from keelfs.core.cluster.positions import EVERY_VOLUME
@@ -501,7 +501,7 @@ def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mi
     ownership.write(mirror.own, "v", ownership.Owner("lost", "u", host=socket.gethostname(), archive="a" * 16))
     [volume] = mirror.own_volumes()
     volume.next_slice, volume.archive = 500, "b" * 16
-    claim(mirror.own.url, "m", [volume], adopt=True)
+    take_ownership(mirror.own.url, "m", [volume], adopt=True)
     for number in (7, 600):
         mirror.own.put(object_key("v", number, 0, 10), (b"no file has it",))
     worker = mirror.worker()
@@ -516,11 +516,11 @@ def test_an_adopted_store_keeps_the_data_of_its_former_owners_backups(mirror: Mi
 def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/claimed"
     volumes: Any = mirror.own_volumes()
-    claim(url, "m1", volumes, adopt=False)
-    claim(url, "m1", volumes, adopt=False)  # once more, after an interruption
+    take_ownership(url, "m1", volumes, adopt=False)
+    take_ownership(url, "m1", volumes, adopt=False)  # once more, after an interruption
     with pytest.raises(ClientError, match=r"another mirror \(m1\).*--adopt"):
-        claim(url, "m2", volumes, adopt=False)
-    claim(url, "m2", volumes, adopt=True)
+        take_ownership(url, "m2", volumes, adopt=False)
+    take_ownership(url, "m2", volumes, adopt=True)
     store = open_store(url)
     with pytest.raises(ClientError, match=r"is the store of a mirror \(m2\)"):
         mirror_store.require_none(store)
@@ -528,8 +528,8 @@ def test_a_store_is_one_mirrors_own(mirror: Mirror, tmp_path: Path) -> None:
     ownership.write(store, "v", ownership.Owner("c1", "u"))  # the mirror was promoted
     mirror_store.require_none(store)
     with pytest.raises(ClientError, match="the source's data is in"):
-        claim(mirror.source.url, "m1", volumes, adopt=True)
+        take_ownership(mirror.source.url, "m1", volumes, adopt=True)
     mirror.write(1, 10)
     with pytest.raises(ClientError, match="not a mirror's"):
-        claim(mirror.source.url, "m1", [], adopt=False)
-    claim(mirror.source.url, "m1", [], adopt=True)  # of a source that was replaced
+        take_ownership(mirror.source.url, "m1", [], adopt=False)
+    take_ownership(mirror.source.url, "m1", [], adopt=True)  # of a source that was replaced

@@ -129,12 +129,14 @@ def test_a_mirror_does_not_adopt_what_may_be_the_store_of_its_source(tmp_path: P
     store = open_store(f"file://{tmp_path}/new")
     ownership.write(store, "vol", ownership.Owner("source", "u"))
     with pytest.raises(ClientError, match="may be the source's store"):
-        mirror_store.claim(store.url, "m", [volume_at(f"file://{tmp_path}/gone")], adopt=True)
+        mirror_store.take_ownership(store.url, "m", [volume_at(f"file://{tmp_path}/gone")], adopt=True)
     assert ownership.read(store, "vol") is not None
 
 
 def test_a_store_that_does_not_tell_its_owner_keeps_the_objects_of_a_destroyed_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("keelfs.admin.stores.store_owner.claim", mock.Mock(side_effect=ObjectStoreError("503", transient=True)))
+    monkeypatch.setattr(
+        "keelfs.admin.stores.store_owner.take_ownership", mock.Mock(side_effect=ObjectStoreError("503", transient=True))
+    )
     assert _foreign(mock.Mock(), volume_at(f"file://{tmp_path}"))

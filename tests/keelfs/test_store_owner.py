@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keelfs.admin.stores import store_owner
-from keelfs.admin.stores.store_owner import Effort, claim
+from keelfs.admin.stores.store_owner import Effort, take_ownership
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.objects import ownership
@@ -69,7 +69,7 @@ def taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: Cluster, effor
     ownership.write(store, "docs", Owner(**fields))  # type: ignore[arg-type]  # texts all of them
     new = Cluster("new", url)
     with suppress(ClientError):
-        claim(new, new.docs, store, effort)  # type: ignore[arg-type]  # has what it takes
+        take_ownership(new, new.docs, store, effort)  # type: ignore[arg-type]  # has what it takes
     owner = ownership.read(store, "docs")
     assert owner is not None
     return owner.cluster

@@ -53,8 +53,8 @@ async def ask(site: Harness, call: Callable[[AdminClient], Any]) -> Any:
         return await asyncio.to_thread(call, client)
 
 
-async def claim(site: Harness) -> None:
-    await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol"), store_owner.Effort.FORCED))
+async def take_ownership(site: Harness) -> None:
+    await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED))
 
 
 @asynccontextmanager
@@ -63,7 +63,7 @@ async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
     (home / "objects").mkdir()
     async with serving(home / "first", volume=False, **config) as site:
         await site.make_volume(store=f"file://{home}/objects")
-        await claim(site)
+        await take_ownership(site)
         yield site
 
 
@@ -126,7 +126,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
     require_distinct(*used)
 
 
-async def test_a_claim_skips_the_numbers_of_the_former_owner_without_any_luck(
+async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distances, "spread", lambda: 0)
@@ -135,7 +135,7 @@ async def test_a_claim_skips_the_numbers_of_the_former_owner_without_any_luck(
         firsts = [(await numbers(site))[0]]
     for name in "abc":
         async with restored(tmp_path / "monday", tmp_path / name) as site:
-            await claim(site)
+            await take_ownership(site)
             firsts.append((await numbers(site))[0])
     assert all(after - before > distances.APART // 2 for before, after in itertools.pairwise(firsts))
 
@@ -167,7 +167,7 @@ async def problems(site: Harness) -> str:
     return "\n".join(one.text for one in cluster_view.judge(view).problems)
 
 
-async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claims_it(tmp_path: Path) -> None:
+async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes_it_back(tmp_path: Path) -> None:
     async with original(tmp_path, buckets=BucketKeys()) as site:
         await site.make_volume("other")
         peer, neighbour = await site.peer(), await site.peer(volume="other")
@@ -181,7 +181,7 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claim
     async with serving(tmp_path / "first", volume=False) as site:  # a leader that cannot read the store knows it too
         peer = await site.peer()
         assert await is_refused(peer)
-        await claim(site)
+        await take_ownership(site)
         assert not await is_refused(peer)
         assert "accepts no writes" not in await problems(site)
 
@@ -236,7 +236,7 @@ async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path
                 adopt(tmp_path)
                 await until(cannot_write)
                 assert f"reported by session {meta.session_id}" in await problems(site)
-                await claim(site)
+                await take_ownership(site)
                 await until(can_write)
             finally:
                 await cancel_all([watch])

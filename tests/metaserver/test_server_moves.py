@@ -21,7 +21,7 @@ from keelfs.core.ops.leave_volume import Leave
 from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica.writes import VolumeFrozen
-from keelfs.metaserver.serving import open_claims
+from keelfs.metaserver.serving import listed_files
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
@@ -108,14 +108,14 @@ async def test_a_resume_that_crosses_the_pause_does_not_lose_its_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with source_in(tmp_path) as source:
-        peer, accepted, waiting, go_on = await source.site.peer(), open_claims.accepted, asyncio.Event(), asyncio.Event()
+        peer, accepted, waiting, go_on = await source.site.peer(), listed_files.accepted, asyncio.Event(), asyncio.Event()
 
         async def slowly(*arguments: Any) -> set[int]:
             waiting.set()
             await go_on.wait()
             return await accepted(*arguments)
 
-        monkeypatch.setattr(open_claims, "accepted", slowly)
+        monkeypatch.setattr(listed_files, "accepted", slowly)
         resuming = asyncio.create_task(source.resume(peer))
         await waiting.wait()
         await source.pause()

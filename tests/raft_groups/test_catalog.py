@@ -103,7 +103,7 @@ async def test_a_name_that_was_reserved_in_vain_is_released(tmp_path: Path, monk
         await cluster.stop(2)
         monkeypatch.setattr(leaders_catalog, "SURVEY_S", 0.05)  # only now, or it could release "kept" before its creation
         await cluster.start(2)
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
         await until(lambda: list(catalog.places(cluster.sites[1].server.store)) == [("kept", kept)])
 
 
@@ -135,7 +135,7 @@ async def test_a_release_whose_answer_is_lost_leaves_no_place_behind(tmp_path: P
                 await cluster.create("later", 2)  # so the poll has brought the release
             return await call(group, method, request, timeout_s)
 
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
         await until(lambda: catalog.place(server.store, "abandoned"))
         monkeypatch.setattr(copy.calls, "call", twice)
         await copy.settle("abandoned")
@@ -160,7 +160,7 @@ async def test_a_release_that_times_out_leaves_only_the_place_that_the_first_gro
                 await cluster.create("later", 2)  # so the poll has brought the release
             raise CallFailed(grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata(), grpc.aio.Metadata()))
 
-        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.CLAIM))
+        await cluster.sites[1].apply(SetPlace("abandoned", 2, 0, How.REGISTER))
         await until(lambda: catalog.place(server.store, "abandoned"))
         monkeypatch.setattr(copy.calls, "call", timing_out)
         await copy.settle("abandoned")

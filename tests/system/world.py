@@ -214,7 +214,7 @@ class World:
                 wait_for(lambda data=data: not _kill_groups(data), "the servers to die")
                 shutil.rmtree(data, ignore_errors=True)
 
-    def rebuild(self, first: str, *, claims: bool = False) -> None:
+    def rebuild(self, first: str, *, takes_ownership: bool = False) -> None:
         """After `lose_servers`, start the node that has data, add the others, and make the mirror and the mounts anew."""
         cluster = self.cluster
         nodes = sorted(cluster.plan.nodes, key=lambda node: node.name != first)
@@ -224,7 +224,7 @@ class World:
             for group in client.each_group().values():
                 for lost in group.mirrors():
                     group.forget_mirror(lost.cluster)
-        for volume in VOLUMES if claims else ():
+        for volume in VOLUMES if takes_ownership else ():
             cluster.keelfs("volume", "claim", cluster.url_of(volume))
         self._start_mirror()
         for mount in MOUNTS:

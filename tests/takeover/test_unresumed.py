@@ -132,7 +132,7 @@ def test_a_death_in_the_first_crossing_does_not_skip_the_check_of_the_stores_own
             mount.die_after(step)
             refusal = errno_of(os.mkdir, mount.path / name / "d")
             has_died = mount.spare()
-        assert ours.read_bytes() == theirs.read_bytes(), "something has claimed the store"
+        assert ours.read_bytes() == theirs.read_bytes(), "something has taken ownership of the store"
         assert refusal, f"after a death at step {step}"
         if not has_died:
             return

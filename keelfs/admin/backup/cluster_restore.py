@@ -147,7 +147,7 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
         for group, replay in replays.items():
             about = changelog_pb2.ArchivedTimeline(created_ns=time.time_ns(), epoch=succession.epoch(replay.store))
             archive.add_timeline(group, node_directory.cluster_id(directories[group]), about)
-            _claim(wanted, directories[group], replay, data[group], stores, done)
+            _take_ownership(wanted, directories[group], replay, data[group], stores, done)
             if wanted.until_ns and replay.has_more():  # before any leader starts, because another may own these volumes now
                 keep_end(archive, group)
     for group in further.left_out:
@@ -251,7 +251,7 @@ def _volumes(replay: Replay) -> Iterator[Volume]:
 
 
 def _moved_away(source: Source, group: int) -> set[str]:
-    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not claim them."""
+    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not take their objects."""
     latest, _ = source.archive.volumes()
     return {one.uuid for one in latest} - {one.uuid for one in latest if one.group == group}
 
@@ -317,7 +317,9 @@ def _has_its_records(data: _Data) -> bool:
     )
 
 
-def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data], stores: _Stores, done: Restored) -> None:
+def _take_ownership(
+    wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data], stores: _Stores, done: Restored
+) -> None:
     node = wanted.node and group_directory.settings(wanted.node, catalog.own_group(replay.store))
     owner = Owner(
         cluster=node_directory.cluster_id(directory),
@@ -344,13 +346,13 @@ def _claim(wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data
                 ownership.write(stores.get(one.url), prefix, replace(owner, volume=_settings(one.volume).uuid, name=name))
         except ObjectStoreError as error:
             trouble = str(error)
-        claim = command("volume", "claim", f"keel://SERVER/{name}")
+        remedy = command("volume", "claim", f"keel://SERVER/{name}")
         if trouble:
-            done.problems.append(f"volume {name} is read-only, because its store fails: {trouble}. Then run: {claim}")
+            done.problems.append(f"volume {name} is read-only, because its store fails: {trouble}. Then run: {remedy}")
         elif None in one.owners.values():
             done.problems.append(
                 f"{one.url} has no record of volume {name}. Either the volume was destroyed later, and its data is gone, or "
                 "the store is incomplete; check it with `keelfs fsck`"
             )
         elif not _has_its_records(one):
-            done.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {claim}")
+            done.problems.append(f"volume {name} is read-only, because another volume has its objects now; see: {remedy}")

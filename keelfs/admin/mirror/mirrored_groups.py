@@ -62,7 +62,7 @@ def set_store(client: AdminClient, url: str, only: Iterable[str], *, adopt: bool
         raise ClientError(f"the store was not changed. {gap}")
     choice = mirror_store.choose(client, only)
     if url and (adopt or url != client.mirror_status().store):
-        mirror_store.claim(url, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
+        mirror_store.take_ownership(url, f"cluster {client.members().cluster_id}", client.volumes(), adopt=adopt)
     client.of_group(FIRST).set_mirror_store(url, choice)
     for group, further in list(client.each_group().items())[1:]:
         try:

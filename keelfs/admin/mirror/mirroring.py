@@ -88,7 +88,7 @@ def create(
             _require_followable(client)
     volumes = tuple(sorted(source.volume(name).id for name in chosen))
     if own is not None:
-        mirror_store.claim(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
+        mirror_store.take_ownership(own.url, f"{made.name} at {made.listen}", source.volumes(), adopt=own.adopt)
     plan = _Plan(node_directory.begin_restore(data), own, volumes)
     for group, client in list(clients.items())[1:]:
         place = group_directory.path(data, group)

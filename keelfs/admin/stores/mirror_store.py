@@ -31,8 +31,8 @@ NOTE: Final = "keelfs-mirror"
 _LISTS: Final = "keelfs-mirror.prefixes/"
 
 
-def claim(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
-    """Record `mirror` as the owner of the store. It is a name for users, and allows the same mirror to claim the store again.
+def take_ownership(url: str, mirror: str, volumes: Iterable[admin_pb2.Volume], *, adopt: bool) -> None:
+    """Record `mirror` as the owner of the store. It is a name for users, and allows the same mirror to take the store again.
     `volumes`: the source's. `adopt`: the store belonged to another cluster, which no longer exists. Raises ClientError."""
     volumes = list(volumes)
     with store_errors("the mirror's store does not work"), closing(open_store(url)) as store:

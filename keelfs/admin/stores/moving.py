@@ -1,6 +1,6 @@
 """Moving a volume's data to another store while it is in use, or following its store to another address.
 
-    1. Test the new store, and claim it for this volume.
+    1. Test the new store, and make this volume its owner.
     2. Set the new store in the volume's settings, and the old one as `far_store`. Mounts learn of it at once. They write to the
        new store, and read from the old one what the new one lacks.
     3. Copy the objects that the metadata refer to, and wait until all mounts have reconnected.
@@ -101,7 +101,7 @@ def _begin(client: AdminClient, volume: admin_pb2.Volume, url: str, say: Callabl
         if not is_present:
             mirror_store.require_none(store)
             _require_free(store, volume, url)
-            store_owner.claim(client, volume, store, store_owner.Effort.ASKED)
+            store_owner.take_ownership(client, volume, store, store_owner.Effort.ASKED)
     moved = {} if is_present else {"far_store": (others or unknown)[0]}
     client.set_volume(volume.name, json.dumps({"store": url, **moved}))
 

@@ -1,4 +1,4 @@
-"""Claims the ownership of objects for a volume: when a volume gets a store, and before anything is deleted.
+"""Makes a volume the owner of its objects: when a volume gets a store, and before anything is deleted.
 
 The store records the owner (keelfs/objects/ownership.py). When that is another cluster, it is asked at the addresses in the
 record:
@@ -51,7 +51,7 @@ class Fate(enum.Enum):
 
 
 class Effort(enum.Enum):
-    """How a claim was requested, and from which owners it may take objects."""
+    """How the change of ownership was requested, and from which owners it may take objects."""
 
     UPDATE = frozenset[Fate]()
     BY_ITSELF = frozenset({Fate.GONE})
@@ -83,7 +83,9 @@ _SILENT: Final = _Finding(
 )
 
 
-def claim(client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, effort: Effort = Effort.BY_ITSELF) -> None:
+def take_ownership(
+    client: AdminClient, volume: admin_pb2.Volume, store: ObjectStore, effort: Effort = Effort.BY_ITSELF
+) -> None:
     """Record this volume as the owner of its objects, unless it is already. Raises ClientError when they belong to another
     volume, and ObjectStoreError."""
     if volume.group:  # the caller may have an old copy, which a restored or promoted Raft group has kept
@@ -121,12 +123,12 @@ def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Own
         sharing.declare(store, prefix, former.archive, owner.next_slice - 1 if writes_here else sharing.EVERY_SLICE)
 
 
-def claim_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
-    """As `claim`, in the volume's store. Raises only ClientError."""
+def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
+    """As `take_ownership`, in the volume's store. Raises only ClientError."""
     url = VolumeSettings.parse(volume.settings_json).store_url
     what = f"the store {url} of volume {volume.name} does not work"
     with store_errors(what), closing(open_store(url, create=False)) as store:
-        claim(client, volume, store, effort)
+        take_ownership(client, volume, store, effort)
 
 
 def update_records(client: AdminClient) -> list[str]:
@@ -137,7 +139,7 @@ def update_records(client: AdminClient) -> list[str]:
     for volume in () if standing.mirrors or standing.replaced_by else client.volumes():
         try:
             if not volume.destroyed and not volume.loading:
-                claim_at(client, volume, Effort.UPDATE)
+                take_ownership_at(client, volume, Effort.UPDATE)
         except ClientError as error:
             failures.append(f"volume {volume.name}: {error}")
     return failures

@@ -98,5 +98,5 @@ def create_volume(
     settings = settings | {"durability": settings.get("durability") or site_settings().default_durability}
     uid, gid = owner or (os.getuid(), os.getgid())
     made = client.create_volume(name, json.dumps(settings), uid=uid, gid=gid, mode=0o755, group=group)
-    store_owner.claim_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
+    store_owner.take_ownership_at(client, made, store_owner.Effort.FORCED)  # the store has no other volume's objects
     return made

@@ -53,7 +53,7 @@ def gc(
 ) -> None:
     """Find unused objects in a volume's store. Crashed clients leave them behind."""
     from keelfs.admin.stores.garbage import FAILED, find, needed
-    from keelfs.admin.stores.store_owner import claim
+    from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects import garbage
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
@@ -85,7 +85,7 @@ def gc(
             findings[origin] = find(store_url, prefix, kept, before_s, workers, leaked, steps)
         if delete:
             with store_errors(*FAILED), closing(open_store(store_url)) as store:
-                claim(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
+                take_ownership(client, volume, store)  # this cluster's metadata do not show which objects another owner needs
                 for origin, found in findings.items():
                     if found.leaked:
                         gone = _remove(store, prefixes[origin], found, partial(metadata, origin))

@@ -342,7 +342,7 @@ def promote(
             confirm(_question(reply, force=force))
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
-            _claim_objects(client.of_group(group), force=force)
+            _take_ownership(client.of_group(group), force=force)
         _back_up_here(client)
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
@@ -368,15 +368,15 @@ def _back_up_here(client: AdminClient) -> None:
         say(f"warning: its backups may still go to the source's store: {error}. Repeat this command")
 
 
-def _claim_objects(client: AdminClient, *, force: bool) -> None:
+def _take_ownership(client: AdminClient, *, force: bool) -> None:
     """Record this cluster as the owner of the objects in the volumes' stores. Volumes for which this fails are read-only for
     new mounts."""
-    from keelfs.admin.stores.store_owner import Effort, claim_at
+    from keelfs.admin.stores.store_owner import Effort, take_ownership_at
 
     for volume in client.own_volumes():
         if not volume.destroyed and not volume.loading:
             try:
-                claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+                take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
             except ClientError as error:
                 say(f"new mounts of volume {volume.name} are read-only until 'keelfs volume claim' succeeds: {error}")
 

@@ -267,12 +267,12 @@ def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:
     try:
         return run_mount(config, on_ready)
     except ForeignObjects as foreign:
-        from keelfs.admin.stores.store_owner import claim_at  # here: other mounts need no gRPC
+        from keelfs.admin.stores.store_owner import take_ownership_at  # here: other mounts need no gRPC
         from keelfs.admin_client import asked
 
         with asked(str(config.url), "") as client:
             try:
-                claim_at(client, client.volume(config.url.volume))
+                take_ownership_at(client, client.volume(config.url.volume))
             except ClientError as error:
                 why = f"{foreign}. An administrator can run 'keelfs volume claim'" if error.errno == errno.EACCES else error
                 raise ClientError(f"{why}. To mount it read-only, add -o ro", exit_code=error.exit_code) from error

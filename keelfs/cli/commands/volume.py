@@ -327,22 +327,22 @@ def claim_volume(
     admin_at: AdminOption = "",
 ) -> None:
     """Adopt a volume's objects from a lost cluster."""
-    from keelfs.admin.stores.store_owner import Effort, claim_at
+    from keelfs.admin.stores.store_owner import Effort, take_ownership_at
 
     with asked(url, admin_at) as client:
         volume = client.volume(VolumeUrl.parse(url).volume)
-        claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+        take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
     say(f"the objects of volume {volume.name} belong to this cluster")
 
 
 def _foreign(client: AdminClient, volume: admin_pb2.Volume) -> ClientError | None:
     """Why the volume's objects must not be deleted with it: they are another's, or the store does not tell whose they are."""
-    from keelfs.admin.stores.store_owner import claim
+    from keelfs.admin.stores.store_owner import take_ownership
     from keelfs.objects.stores import open_store
 
     try:
         with closing(open_store(VolumeSettings.parse(volume.settings_json).store_url)) as store:
-            claim(client, volume, store)
+            take_ownership(client, volume, store)
     except ClientError as error:
         return error
     return None

@@ -40,7 +40,7 @@ class Stream:
     fetched_to: int = 0  # fetches have been started up to here
     window: int = 0  # how far beyond `next` it may fetch
     unit: int = 0  # it fetches aligned pieces of this size
-    claim: int = 0  # how much of the shared memory it holds
+    reserved: int = 0  # how much of the shared memory it holds
 
 
 class Streams:
@@ -91,7 +91,7 @@ class ReadAhead:
         self._capacity = capacity
         self._clock = clock
         self._active_s: OrderedDict[Stream, float] = OrderedDict()  # when each has last advanced, oldest first
-        self._claimed = 0
+        self._reserved = 0
 
     def plan(self, stream: Stream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
         """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read.
@@ -103,17 +103,17 @@ class ReadAhead:
         self._renew(stream)
         capacity = self._capacity()
         # An equal part of the memory, as far as the other streams have given it back.
-        share = min(capacity // len(self._active_s), capacity - self._claimed + stream.claim)
+        share = min(capacity // len(self._active_s), capacity - self._reserved + stream.reserved)
         # Two units must fit: the one that is being read, and the next.
         unit = min(self._block_bytes, max(_UNIT_MIN, 1 << max(share // 2, 1).bit_length() - 1))
         window = max(2 * stream.window if waits else stream.window, unit)
         window = min(window, max(share - unit, unit), max(self._window_max // len(self._active_s), 2 * unit))
         # The stream gives memory back only as it reads on.
-        claim = min(max(window + unit, stream.claim - (stream.next - stream.planned_at)), stop - offset)
-        self._claimed += claim - stream.claim
+        reserved = min(max(window + unit, stream.reserved - (stream.next - stream.planned_at)), stop - offset)
+        self._reserved += reserved - stream.reserved
         start = max(stream.fetched_to, offset) if stream.fetched_to else offset - offset % unit
         end = min(stream.next + min(window, _TRUST * stream.continued), stop)
-        stream.unit, stream.window, stream.claim = unit, window, claim
+        stream.unit, stream.window, stream.reserved = unit, window, reserved
         stream.planned_at, stream.fetched_to = stream.next, max(end, stream.fetched_to)
         stream.plan_at = stream.next + min(unit, _TRUST * stream.continued)
         return start, end
@@ -121,8 +121,8 @@ class ReadAhead:
     def end(self, streams: Iterable[Stream]) -> None:
         for stream in streams:
             if self._active_s.pop(stream, None) is not None:
-                self._claimed -= stream.claim
-                stream.claim = 0
+                self._reserved -= stream.reserved
+                stream.reserved = 0
 
     def _renew(self, stream: Stream) -> None:
         now_s = self._active_s[stream] = self._clock()

@@ -513,7 +513,7 @@ class FileIo:
             if file.data.mixes(_place(handle, offset), count, handle.append):
                 await self.store(file)
             if self._reservation.limited and count:
-                count = await self._reservation.claim(file, _place(handle, offset), count)
+                count = await self._reservation.reserve_for(file, _place(handle, offset), count)
             return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
     async def written_before(self, ino: int, fh: int, count: int) -> int:

@@ -121,7 +121,7 @@ class QuotaReservation:
             cover = self._cover(file, pool)
         return self._draw(cover, growth)
 
-    async def claim(self, file: OpenFile, offset: int, length: int) -> int:
+    async def reserve_for(self, file: OpenFile, offset: int, length: int) -> int:
         """Take quota for a write, waiting if necessary, and return how many bytes may be written, at least one. The caller
         holds `file.exclusive`. Raises FsError: EDQUOT or ENOSPC at a limit, or any other error of the metadata service."""
         until, backoff = self._now() + GIVE_UP_S, Backoff(_RETRY)

@@ -81,7 +81,7 @@ class Answers:
         if (parts := self._at_once(asker, request)) is not None:
             size = sum(map(len, parts))
             if rest := channel.begin_send(data_frame(size, size), *parts):
-                with self._sending.claim(size, asker):  # it fits
+                with self._sending.reserve(size, asker):  # it fits
                     await channel.write(rest)
         elif op == Op.PING:
             await channel.send(YES)
@@ -136,7 +136,7 @@ class Answers:
         op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
         if load is None:
-            with self._sending.claim(request.answer_bytes_max, asker) as granted:
+            with self._sending.reserve(request.answer_bytes_max, asker) as granted:
                 has_memory = await self._wait_for(channel, granted)
                 if has_memory and (parts := await self._wait_for(channel, holdings.files.read(request))):
                     await protocol.send_data(channel, parts)
@@ -144,7 +144,7 @@ class Answers:
             if has_memory and op != Op.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
         if load is not None and (op != Op.COPY or load.needs_no_member) and (data := await self._wait_for(channel, load.data)):
-            with self._sending.claim(request.answer_bytes_max, asker) as granted:
+            with self._sending.reserve(request.answer_bytes_max, asker) as granted:
                 with self._overdraft.keeping(id(data)) as may_keep:
                     if not (may_keep or granted.done()):
                         load = data = None  # it reads the block from the disk when its turn comes
@@ -184,7 +184,7 @@ class Answers:
     async def _put(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
         ref = request.ref
         arriving: asyncio.Future[memoryview | None] = self._loop.create_future()
-        with self._loading.claim(max(ref.size, WORK_BYTES_MIN), asker) as granted:
+        with self._loading.reserve(max(ref.size, WORK_BYTES_MIN), asker) as granted:
             is_wanted = await self._wait_for(channel, granted) and await self._wait_for(channel, holdings.holds(ref)) is False
             if not is_wanted or (load := holdings.expect(ref, arriving)) is None:
                 await channel.send(NO)

@@ -183,7 +183,7 @@ class Holdings:
         return load
 
     async def _fetch(self, ref: BlockRef, place: Place | None, load: Load) -> bool:
-        with self._share.claim(max(ref.size, WORK_BYTES_MIN)) as granted:
+        with self._share.reserve(max(ref.size, WORK_BYTES_MIN)) as granted:
             load.has_memory = await granted
             data = None
             if not load.is_from_store:

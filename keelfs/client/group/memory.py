@@ -50,7 +50,7 @@ class Share:
                 granted.set_result(True)
 
     @contextlib.contextmanager
-    def claim(self, size: int, member: bytes = b"") -> Iterator[asyncio.Future[bool]]:
+    def reserve(self, size: int, member: bytes = b"") -> Iterator[asyncio.Future[bool]]:
         """The future is done when the memory has been taken. Leaving the block gives it back, or ends the wait."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.fits(size, member):

@@ -68,7 +68,7 @@ class How(enum.IntEnum):
     """What SetPlace does."""
 
     COPY = 0  # store the place as the first group has it; group 0: there is none
-    CLAIM = 1  # store it, unless the name has a place that it cannot replace
+    REGISTER = 1  # store it, unless the name has a place that it cannot replace
     RELEASE = 2  # delete this very place, unless its volume is here
     RESERVE = 3  # give a free name a place, with the present time
 
@@ -236,13 +236,13 @@ def may_create(txn: ReadTxn, name: str) -> bool:
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """A claim succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume: it has
+    """A registration succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume: it has
     lost the listed one in a restore."""
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 
 
 def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
-    """EEXIST if a claim or release is refused. EIO for damage, which would stop the group: the entry has no volume."""
+    """EEXIST if a registration or release is refused. EIO for damage, which would stop the group: the entry has no volume."""
     require_volume_name(op.name)
     new, key = Place(op.group, op.moves, ctx.wall_ns if op.how == How.RESERVE else op.created_ns), keys.place(op.name)
     if op.group or op.how != How.COPY:
@@ -255,7 +255,7 @@ def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
         for holder in filter(None, (listed, here)):
             if op.how == How.RESERVE and (holder.group, holder.moves) == (new.group, 0):
                 return Result()
-            if op.how == How.RESERVE or (op.how == How.CLAIM and not _replaces(new, holder)):
+            if op.how == How.RESERVE or (op.how == How.REGISTER and not _replaces(new, holder)):
                 raise FsError(errno.EEXIST, f"a volume of that name is in Raft group {holder.group}; choose another name")
         if op.how == How.RELEASE and (listed != new or (here is not None and here.group == new.group)):
             raise FsError(errno.EEXIST, "the name is in use again")

@@ -180,5 +180,5 @@ def incomplete(txn: ReadTxn) -> list[int]:
 
 def owner_id(txn: ReadTxn, volume: int, cluster: str) -> str:
     """The id under which a volume of the Raft cluster `cluster` owns its objects. A restored or promoted copy of a group has
-    a new id, so its volumes must claim their objects."""
+    a new id, so its volumes must take ownership of their objects."""
     return find(txn, volume).owner_id(cluster)

@@ -94,7 +94,7 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
             if secret.volume_keys:
                 settings["encryption"] = Encryption.new(secret.volume_keys[0]).describe()
             volume = admin.create_volume(name, json.dumps(settings), uid=0, gid=0, mode=0o755)
-        store_owner.claim(admin, volume, store)
+        store_owner.take_ownership(admin, volume, store)
 
 
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
@@ -113,7 +113,7 @@ def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
             raise
     settings = VolumeSettings.parse(volume.settings_json)
     with closing(open_store(settings.store_url, keys=secret.store_variables)) as store:
-        store_owner.claim(admin, volume, store)  # refused if another cluster has taken the objects over
+        store_owner.take_ownership(admin, volume, store)  # refused if another cluster has taken the objects over
     admin.destroy_volume(name, force=True, begin_only=True)
     purge_volume(settings.store_url, settings.objects(name), settings.uuid, secret.store_variables)
     admin.destroy_volume(name, force=True)

@@ -179,7 +179,7 @@ def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> N
     with _advising():
         if formatting.exists(cluster, name):
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
-            store_owner.claim_at(cluster, changed)  # an earlier run may have ended before this step
+            store_owner.take_ownership_at(cluster, changed)  # an earlier run may have ended before this step
         else:
             if not cluster.volumes():
                 _finalize(cluster)

@@ -19,7 +19,7 @@ from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.call import Call
 from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, Request, document, elements, split
-from keelfs.gateway.s3.signature import UNSIGNED, Signer, claim_of
+from keelfs.gateway.s3.signature import UNSIGNED, Signer, signature_of
 from keelfs.gateway.serving import abort_connection, begin, is_gone, respond
 from keelfs.gateway.traffic import notes_of
 
@@ -133,18 +133,18 @@ class S3Gateway:
 
     async def _handle(self, scope: Scope, receive: Receive, stack: contextlib.ExitStack) -> Reply:
         request, now_s = Request.of(scope), self._clock()
-        claim = claim_of(request, now_s)
-        tenant = self._tenants.get(claim.key)
+        fields = signature_of(request, now_s)
+        tenant = self._tenants.get(fields.key)
         if tenant is None:
             raise S3Error("InvalidAccessKeyId", "the gateway does not know this access key")
-        signer = Signer(claim, tenant.key.secret)
+        signer = Signer(fields, tenant.key.secret)
         signer.require_request(request)
-        notes_of(scope).key = claim.key
+        notes_of(scope).key = fields.key
         bucket, key = split(request.path)
         handler = handler_of(request, bucket, key)
         notes_of(scope).operation = handler.__name__
         stack.enter_context(tenant.admitted())
-        body = Body(request.headers_with_checksums, receive, claim.payload, signer)
+        body = Body(request.headers_with_checksums, receive, fields.payload, signer)
         tree, uploads = await tenant.connected()
         return await handler(Call(request, body, tenant.key, tree, uploads, bucket, key, now_s, time.monotonic(), stack))
 

@@ -41,15 +41,15 @@ class SignatureFields:
 class Signer:
     """Checks the signatures of one request. Each chunk's signature depends on the one before."""
 
-    def __init__(self, claim: SignatureFields, secret: str) -> None:
-        self._claim = claim
+    def __init__(self, fields: SignatureFields, secret: str) -> None:
+        self._fields = fields
         self._key = f"AWS4{secret}".encode()
-        for part in claim.scope.split("/"):
+        for part in fields.scope.split("/"):
             self._key = hmac.digest(self._key, part.encode(), "sha256")
-        self._previous = claim.signature
+        self._previous = fields.signature
 
     def _require(self, signature: str, suffix: str, *lines: str) -> None:
-        text = "\n".join((ALGORITHM + suffix, self._claim.date, self._claim.scope, *lines))
+        text = "\n".join((ALGORITHM + suffix, self._fields.date, self._fields.scope, *lines))
         if not hmac.compare_digest(hmac.digest(self._key, text.encode(), "sha256").hex().encode(), signature.encode()):
             raise S3Error(
                 "SignatureDoesNotMatch", "the signature is wrong; check the secret key, and that no proxy changes requests"
@@ -57,8 +57,8 @@ class Signer:
         self._previous = signature
 
     def require_request(self, request: Request) -> None:
-        claim = self._claim
-        names = claim.signed_headers.split(";")
+        fields = self._fields
+        names = fields.signed_headers.split(";")
         if "host" not in names or any(name.startswith("x-amz-") and name not in names for name in request.headers):
             raise S3Error("AccessDenied", "the Host header and all x-amz- headers must be signed")
         if len(set(names)) != len(names):  # each repetition would cost the header's length, and needs no secret
@@ -68,8 +68,8 @@ class Signer:
         )
         lines = [request.method, quote(request.path), "&".join(map("=".join, query))]
         lines += [f"{name}:{_SPACES.sub(' ', request.headers.get(name, ''))}" for name in names]
-        canonical = "\n".join([*lines, "", claim.signed_headers, claim.payload]).encode("latin-1", "replace")
-        self._require(claim.signature, "", hashlib.sha256(canonical).hexdigest())
+        canonical = "\n".join([*lines, "", fields.signed_headers, fields.payload]).encode("latin-1", "replace")
+        self._require(fields.signature, "", hashlib.sha256(canonical).hexdigest())
 
     def require_chunk(self, signature: str, sha256: str) -> None:
         self._require(signature, "-PAYLOAD", self._previous, _EMPTY, sha256)
@@ -78,7 +78,7 @@ class Signer:
         self._require(signature, "-TRAILER", self._previous, sha256)
 
 
-def claim_of(request: Request, now: float) -> SignatureFields:
+def signature_of(request: Request, now: float) -> SignatureFields:
     """Raises S3Error if the request is not signed, or not valid at this time."""
     headers, query = request.headers, request.query
     scheme, _, rest = headers.get("authorization", "").partition(" ")

@@ -122,7 +122,7 @@ def recover_from_old_node(step: Step) -> None:
     def come_back() -> None:
         world.lose_servers(but=node)
         step.command("cluster", "recover", "--data", cluster.data(node), "--yes-i-accept-data-loss")
-        world.rebuild(node, claims=True)
+        world.rebuild(node, takes_ownership=True)
 
     _go_back(step, mark)
 

@@ -89,7 +89,7 @@ class Usage:
         self._health = health
         self._now_ns = now_ns
         self._lock = threading.Lock()
-        self._has_claimed = False
+        self._has_asserted_limit = False
         self._is_saved = False  # the last call's changes
         self._unsaved = 0  # bytes
         self._tries = _LOCK_TRIES
@@ -161,13 +161,13 @@ class Usage:
                 record.due_ns = self._now_ns() + _SWEEP_PAUSE_NS
             saved = record.used
             record.used = max(saved + self._unsaved, 0)
-            self._claim(record)
+            self._assert_limit(record)
             yield record
             self.used, self.limit, self._unsaved = record.used, record.limit, record.used - saved
             changed = record.encode()
             self._is_saved = fd is not None and is_locked and (data.startswith(changed) or _save(fd, changed))
             if self._is_saved:
-                self._unsaved, self._has_claimed = 0, True
+                self._unsaved, self._has_asserted_limit = 0, True
 
     def _open(self, creates: bool) -> tuple[int | None, bool]:
         """The descriptor, and whether the directory is known to have no blocks."""
@@ -195,13 +195,13 @@ class Usage:
         self._tries = 1
         return False
 
-    def _claim(self, record: _Record) -> None:
+    def _assert_limit(self, record: _Record) -> None:
         now_ns, own = self._now_ns(), self._own_limit
         age_ns = abs(now_ns - record.renewed_ns)
-        is_remount = not self._has_claimed and 0 != self._owner == record.owner
+        is_remount = not self._has_asserted_limit and 0 != self._owner == record.owner
         if own > record.limit or (own < record.limit and (is_remount or age_ns > LIMIT_KEPT_NS)):
             record.limit, record.owner, record.set_ns, record.renewed_ns = own, self._owner, now_ns, now_ns
-        elif own == record.limit and (age_ns > _RENEW_NS or not self._has_claimed):
+        elif own == record.limit and (age_ns > _RENEW_NS or not self._has_asserted_limit):
             record.owner, record.renewed_ns = self._owner or record.owner, now_ns
 
 

@@ -1,6 +1,6 @@
 """Checks the list of open files that a client sends when it resumes its session.
 
-An open file stays usable outside the grant's subtree, so a false claim would be a way out. The leader that saw the file being
+An open file stays usable outside the grant's subtree, so a false entry would be a way out. The leader that saw the file being
 opened knows the truth. A new leader accepts a file that is inside, or was removed from there during the session: the client
 could have opened it. So a file that was renamed out of the subtree while it was open is gone after a failover.
 """
@@ -31,19 +31,18 @@ _STEP: Final = 1024  # records between two pauses: a few milliseconds
 _LEVELS_MAX: Final = 64  # of removed directories above a removed file
 
 
-async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, claimed: Sequence[int], share: Share) -> set[int]:
-    """Those of the claimed inodes that the session can have open. Yields to other clients at intervals."""
-    claims = _Claims(guard, session, set(claimed)) if guard is not None else None
+async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, listed: Sequence[int], share: Share) -> set[int]:
+    """Those of the listed inodes that the session can have open. Yields to other clients at intervals."""
+    check = _ListedFiles(guard, session, set(listed)) if guard is not None else None
     found = set()
-    async for ino in share.paced(claimed):
+    async for ino in share.paced(listed):
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None:
-                if inode_creation.is_allocated(
-                    txn, session.id, ino
-                ):  # it is still in the journal, and CreateFiles opens nothing
+                # The file may still be in the journal, and CreateFiles opens nothing.
+                if inode_creation.is_allocated(txn, session.id, ino):
                     found.add(ino)
-            elif inode.volume == session.volume and (claims is None or await claims.is_valid(inode)):
+            elif inode.volume == session.volume and (check is None or await check.is_valid(inode)):
                 found.add(ino)
     return found
 
@@ -75,15 +74,15 @@ def _was_orphaned_inside(txn: ReadTxn, subtree: Subtree, inode: Inode) -> bool:
     return all(subtree.permits(one, EXEC) for one in inside)
 
 
-class _Claims:
-    """The claims of one attach."""
+class _ListedFiles:
+    """Checks the files that one attach lists."""
 
-    def __init__(self, guard: Guard, session: LiveSession, claimed: set[int]) -> None:
+    def __init__(self, guard: Guard, session: LiveSession, listed: set[int]) -> None:
         self._guard = guard
         self._session = session
         self._txn = guard.txn
         self._subtree = guard.subtree
-        self._claimed = claimed
+        self._candidates = listed
         self._listed: set[int] = set()  # directories of the trash
         self._origins: dict[int, int] = {}  # inode in one of them -> its former directory
 
@@ -126,7 +125,7 @@ class _Claims:
         after = b""
         while page := list(islice(self._txn.scan(keys.listings(place), after), _STEP)):
             for ino, kind, label in [codec.decode_listing(value) for _, value in page]:
-                if kind == DIRECTORY_TYPE or ino in self._claimed:
+                if kind == DIRECTORY_TYPE or ino in self._candidates:
                     with contextlib.suppress(ValueError):  # the name is damaged
                         self._origins[ino] = trash.origin_of(label, None)[0]
             after = page[-1][0]
