@@ -36,7 +36,7 @@ _log = get_logger(__name__)
 
 
 def line_of(exchange: Exchange, now_s: float) -> bytes:
-    """It has no query and no headers, where the secrets are. JSON escapes all that is not printable ASCII."""
+    """Format one log line, in printable ASCII. Omit the query and headers, which hold secrets."""
     scope, notes = exchange.scope, exchange.notes
     path = scope["raw_path"][:_PATH_MAX].decode("latin-1")
     fields = {

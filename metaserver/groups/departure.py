@@ -140,7 +140,7 @@ class Departure:
         require_success(await self._source.log(op))
 
     def _step(self, step: Receive, move: Move) -> ReceiveVolume:
-        """The commit adds one to `moves`, but the ticket keeps the earlier count."""
+        """Build the next message to the target, with the move count from before the commit."""
         name, before = self._volume_record.name, move.moves - move.is_away
         return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), before, move.attempt)
 

@@ -153,7 +153,7 @@ class Admission:
         if kind not in footprint.FIELDS:
             return []
         reached = footprint.parents(kind, message)
-        with contextlib.suppress(CorruptState):  # the request itself meets the damage, and reports it
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             reached += [one.ino for one in footprint.entries(self._txn, kind, message)]
             for inode in self._inodes(kind, message):
                 reached += self._table.covering(inode)
@@ -186,7 +186,7 @@ class Admission:
         """The leaseholders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
         moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
         found: list[int] = []
-        with contextlib.suppress(CorruptState):  # the request itself meets the damage
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
                 entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
                 subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY_TYPE else {}
@@ -315,7 +315,7 @@ class Admission:
         """footprint.written, and the file of an append that does not merge with another mount's write."""
         message = getattr(request, kind)
         if kind == "commit_slices" and message.append and not self._others_change(session, [message.ino]):
-            with contextlib.suppress(CorruptState):  # the change itself meets the damage
+            with contextlib.suppress(CorruptState):  # applying the change will report the corruption
                 file = footprint.find(self._txn, message.ino)
                 return [] if file is not None and self._conflicts.is_rewritten(session, request, file) else [message.ino]
         return footprint.written(kind, message)

@@ -97,7 +97,7 @@ class GrowthLimits:
             if size > STEP_BYTES:
                 self._take_step(session, request.seq, size)
         except CorruptState:
-            return  # the change itself meets the damage, and reports it
+            return  # applying the change will report the corruption
 
     def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
         """A change has its result, or the client will send it again."""

@@ -63,7 +63,7 @@ class EntryWork:
             try:
                 work += estimate(self, item.op)
             except CorruptState:
-                return 1  # the operation itself meets the damage, and reports it
+                return 1  # applying the operation will report the corruption
         return 1 + work
 
     def take(self, items: int, work: int) -> None:

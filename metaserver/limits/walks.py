@@ -72,7 +72,7 @@ class Walks:
             else:
                 return
         except CorruptState:
-            return  # the change itself meets the damage
+            return  # applying the change will report the corruption
         levels = self.levels + self._earlier_levels - _LEVELS_FREE
         self.seconds += max(len(self._depths) - known - 1, 0) * _ACCOUNT_S + max(levels, 0) * _LEVEL_S
 

@@ -221,7 +221,7 @@ class _Downlink:
         """Grant shared leases, when no other session holds the inodes exclusively."""
         m, leases = item.share, self._leader.leases
         held: list[int] = []
-        with contextlib.suppress(CorruptState):  # the read itself meets the damage
+        with contextlib.suppress(CorruptState):  # serving the read will report the corruption
             held += [
                 ino for one in footprint.find_all(self._leader.resources.store, list(m.inodes)) for ino in leases.covering(one)
             ]

@@ -1,8 +1,8 @@
 """The connection between a proxy and the leader, at either end (protos/link.proto).
 
 All items of one iteration of the event loop share a frame. While the connection is congested, the frames of each mount wait in
-its Outlet, and count towards its limits. Attaches wait too. The link's own items pass them. So a flood costs only its author,
-and a link is only closed if the other end has stopped.
+its Outlet, and count towards its limits. Attaches wait too. The link's own items pass them. So a client that floods the link
+slows only itself, and a link is only closed if the other end has stopped.
 """
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ def _read(stream: Stream, raw: bytes, txn: ReadTxn) -> None:
 
 
 def _listing_of(stream: Stream, request: pb.Request) -> int:
-    """Only streams that see the same subtree share it: a wait must tell nothing about another one."""
+    """The cache key of a listing. It includes the subtree, so timing leaks nothing between tenants."""
     return hash((stream.volume, stream.guard and stream.guard.subtree.top, request.readdir.SerializeToString()))
 
 

@@ -1,7 +1,7 @@
 """The first chunks of files that listings have brought before any program read them, and the rule for how many to ask for.
 
 A file's entry is valid while its cached attributes equal those that came with it, so no invalidation has to reach it.
-Each file that is read for the first time pays for FILES_PER_READ listed ones. So a program that reads a few files, or only
+Each first read allows prefetching FILES_PER_READ more files. So a program that reads a few files, or only
 lists, causes no waste. A random reader of a huge data set fills the table once, and that ends the lookahead.
 """
 

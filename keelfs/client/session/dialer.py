@@ -73,7 +73,7 @@ class NotFound(ClientError):
 
     @property
     def may_pass(self) -> bool:
-        """Whether nothing needs fixing and a node has reset the connection, or reported an election or a start."""
+        """Whether the failure is probably temporary."""
         return self.end is StreamEnd.LOST and any(ended.verdict or ended.reset for _, ended in self.failures)
 
     @property

@@ -71,7 +71,7 @@ class _Queues:
         self.missing: dict[bytes, bytes] = {}
 
     def accept(self, ino: int, one: budgets.Removal) -> bool:
-        """Expect the record's keys, unless an earlier record has its turn."""
+        """Check the record's queue entries. Return False if another record has the same position."""
         queued, value = _queued(one), codec.encode_counter(ino)
         if queued and self._is_expected(queued[0]):
             return False
