@@ -517,7 +517,7 @@ class Change(_message.Message):
     client: _builtins.str
     """who did it, or whose session it was; 0 = the service itself"""
     identity: _builtins.str
-    """authenticated: of the session, or of who asked on the admin port. `client` is only a claim"""
+    """authenticated: of the session, or of who asked on the admin port. `client` is not verified"""
     errno: _builtins.int
     """0 = done"""
     unchanged: _builtins.bool

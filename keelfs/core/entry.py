@@ -317,11 +317,11 @@ class RemoveXattr(Op):
     checked: OwnerCheck = UNCHECKED  # for an ACL
 
 
-@operation("allocate_ids", "ops.allocate_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0, volume=None,
-    sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
+@operation("allocate_ids", "ops.allocate_ids.apply", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False, since=0,
+    volume=None, sent=Sent(Mode.APPEND_ONLY, (), Leased.UNRELATED, Retry.ALWAYS, Successor.DROP, timed=True))  # fmt: skip
 class AllocateIds(Op):
-    """Allocate new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will be
-    committed."""
+    """Allocate new inode or slice numbers. `returned` holds the first number of each slice range from which nothing more will
+    be committed."""
 
     kind: int  # INODE_IDS or SLICE_IDS
     count: int

@@ -2,8 +2,9 @@
 
 An object is garbage if, by its name, it belongs to a slice whose number was issued to a client, and this slice is in no file,
 is not queued for deletion, and cannot be committed by any open session. This state is final: slice numbers are issued only
-once, only the session to which a number was allocated can add its slice to a file, and only files that have the slice can share it. So it
-does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full argument.
+once, only the session to which a number was allocated can add its slice to a file, and only files that have the slice can share
+it. So it does not matter what happens between reading the metadata and the removal. docs/internals/objects.md has the full
+argument.
 
 When in doubt, nothing is removed. The listing is read completely before the first removal, and any error ends the collection.
 The metadata is read again after the listing, before anything is removed. Unknown objects are reported and left alone.

@@ -16,7 +16,7 @@ from keelfs.protos import admin_pb2
 
 
 class VolumeDescriber:
-    """For one call. `pending_deletions`: slices that wait for deletion, by volume. `new` makes an empty message, for example in a list."""
+    """For one call. `pending_deletions`: their number by volume. `new` makes an empty message, for example in a list."""
 
     def __init__(
         self, resources: ServerResources, pending_deletions: Mapping[int, int], new: Callable[[], admin_pb2.Volume]

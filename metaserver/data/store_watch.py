@@ -2,7 +2,7 @@
 
 Rules
  - The leader reads the ownership records of each volume that has a session. A foreign record goes into the volume's settings
-   (`store_lost`), so the next leader knows it too. Taking ownership removes the setting, and so does a record that names the volume.
+   (`store_lost`), so the next leader knows it too. An adoption removes the setting, as does a record that names the volume.
  - A store that does not answer, or has no record, changes nothing.
  - The servers may lack the store's keys, so mounts read the record too. A mount's report bars only its own session.
  - Changes that a mount has made under a lease are accepted, because its programs have seen them succeed. Leases are recalled.

@@ -69,8 +69,8 @@ class Catalog(abc.ABC):
         """Have the first group execute a registration or a release. Raises FsError, CallFailed, ReplicationError."""
 
     async def settle(self, name: str) -> bool:
-        """Make the catalog agree with this group about a volume: register its place, or release it if the volume is gone. Returns
-        whether that is done. Otherwise a later survey tries again."""
+        """Make the catalog agree with this group about a volume: register its place, or release it if the volume is gone.
+        Returns whether that is done. Otherwise a later survey tries again."""
         try:
             op = self._correction(name)
         except CorruptState as damage:  # the other volumes still need the survey, and its task also copies the grants

@@ -359,9 +359,8 @@ class LeaseTable:
         for key, recall in list(self._recalls.items()):
             session = self._sessions.get(key[0])
             horizon_s = now_s - LEASE_S
-            is_silent = (
-                session is None or session.last_contact_s <= horizon_s
-            )  # then its lease period is over: it uses no lease
+            # A silent session is past its lease period, and uses no lease.
+            is_silent = session is None or session.last_contact_s <= horizon_s
             if self._recalls.get(key) is recall and (is_silent or recall.since_s <= horizon_s):
                 self._revoke(key[0], EVERYTHING if is_silent else key[1])
 

@@ -40,8 +40,8 @@ _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to 
 
 
 class ForwardedSessions:
-    """Implements Forwarding for one leadership at a mirror. `is_reachable` returns whether the source can be reached. `found` gets
-    the admin address of its leader. `run` lasts until cancelled; then call `close`."""
+    """Implements Forwarding for one leadership at a mirror. `is_reachable` returns whether the source can be reached. `found`
+    gets the admin address of its leader. `run` lasts until cancelled; then call `close`."""
 
     def __init__(
         self,

@@ -1,12 +1,12 @@
 """The mirrors of this cluster, as its leader knows them: how far each has come, and which deleted data must be kept for it.
 
 Each mirror reports once a second up to which index it has everything. The reports are kept in memory. They are written to the
-state (core/cluster/positions.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was logged
-meanwhile. So a mirror adds almost nothing to the log. A new leader's knowledge may be that much older, so it keeps slightly
-more data.
+state (core/cluster/positions.py) when a mirror is new or its holdings change, and otherwise every NOTE_S if anything else was
+logged meanwhile. So a mirror adds almost nothing to the log. A new leader's knowledge may be that much older, so it keeps
+slightly more data.
 
 Objects that the slowest mirror may still need are not handed out for deletion. When a mirror is further behind than the
-retention, silent or not, its retention lapses, until it has caught up. No retention lapses in the first moments of a leadership, so
+limit, silent or not, its retention lapses until it has caught up. None lapses in the first moments of a leadership, so
 that mirrors can report after the source itself was away.
 """
 
@@ -98,9 +98,8 @@ class Mirrors:
         complete = index >= self._last_record()
         # Several entries may have the same timestamp, and the mirror may have only the first of them.
         has_ns = machine.last_time(self._txn) if complete else now_ns - 1
-        if (
-            cluster in self._last_reports and index < self._last_reports[cluster].index
-        ):  # during its first copy, it reported metadata only
+        # During its first copy, a mirror reports metadata only.
+        if cluster in self._last_reports and index < self._last_reports[cluster].index:
             self._complete_s.pop(cluster, None)
         self._last_reports[cluster] = _LastReport(index, has_ns, self._clock(), through)
         if complete:

@@ -1,8 +1,8 @@
 """Assignments from the delete queue, in memory only: which client deletes which objects.
 
 The queue is part of the state: slices that no file uses any more, each with the time at which it was queued. A client takes
-slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Assignments expire, so that
-another client can take over when one dies. Deleting objects twice is harmless.
+slices of its volume, deletes their objects, and removes them from the queue by an operation in the log. Assignments expire, so
+that another client can take over when one dies. Deleting objects twice is harmless.
 
 Slices wait for `delay_s` before they are handed out, because readers may just have received references to them. This node's
 monotonic clock measures that time, from the moment at which the node has applied the entry. So this module records when the
@@ -98,7 +98,7 @@ class Deletes:
         return len(self._assignments)
 
     def assign(self, session: int, volume: int, limit: int, name: str = "") -> list[PendingDeletion]:
-        """Assign slices to this session for deletion: at most `limit` (0: the default), and none while it or the identity `name`
+        """Assign slices to this session: at most `limit` (0: the default), and none while it or the identity `name`
         has its maximum."""
         self._note()
         now_s = self._clock()

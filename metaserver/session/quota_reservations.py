@@ -1,5 +1,5 @@
-"""Quota reservations: space below byte limits, granted to sessions for data that is written but not committed yet. They are kept
-in the leader's memory only.
+"""Quota reservations: space below byte limits, granted to sessions for data that is written but not committed yet. They are
+kept in the leader's memory only.
 
 A client buffers data and commits it later. Where a limit applies, it first reserves quota, in pieces larger than it needs now,
 so that write(2) can refuse data that would not fit. The state machine still checks every commit, so limits hold without
@@ -248,8 +248,8 @@ class Reservations:
                 self._held.pop(key, None)
 
     def _others_may_return(self, pool: Pool, accounts: Iterable[bytes]) -> bool:
-        """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have just
-        confirmed their need. Returns whether to wait for answers."""
+        """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have
+        just confirmed their need. Returns whether to wait for answers."""
         now, waiting = self._clock(), False
         for other in {one for key in accounts for one in self._by_account[key]}:
             if other is pool or not other.held or now - other.confirmed_s <= CONFIRMED_S:

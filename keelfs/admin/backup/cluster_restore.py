@@ -251,7 +251,7 @@ def _volumes(replay: Replay) -> Iterator[Volume]:
 
 
 def _moved_away(source: Source, group: int) -> set[str]:
-    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not take their objects."""
+    """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not adopt them."""
     latest, _ = source.archive.volumes()
     return {one.uuid for one in latest} - {one.uuid for one in latest if one.group == group}
 

@@ -108,7 +108,6 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
         for origin in settings.origins.values():
             if not origin.owned:
                 sharing.declare(opened, origin.prefix, settings.uuid, origin.last)
-        store_owner.take_ownership(
-            client, client.volume(name), opened, store_owner.Effort.FORCED
-        )  # `require_unused` has checked them
+        # `require_unused` has checked the objects.
+        store_owner.take_ownership(client, client.volume(name), opened, store_owner.Effort.FORCED)
     return begun

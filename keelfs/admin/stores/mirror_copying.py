@@ -513,8 +513,8 @@ def _sources(places: Iterable[Place]) -> dict[str, str]:
 def _needed_by_all(client: AdminClient) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
     """The slices and the volumes of all Raft groups. Raises ClientError if a group or a volume may be missing.
 
-    An object comes into the store only after some group has applied the allocation of its number. So the highest counter is safe,
-    also for the numbers of a group that is behind."""
+    An object comes into the store only after some group has applied the allocation of its number. So the highest counter is
+    safe, also for the numbers of a group that is behind."""
     clients = client.each_group()
     before = census.take(clients)
     found = garbage.Needed(SliceSet(), SliceSet(), [], 0)

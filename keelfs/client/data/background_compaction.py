@@ -3,7 +3,7 @@
 Rules
  - Recording a commit costs only a few additions. A chunk is checked only after enough has been written to it: at once if it is
    a lot, otherwise when the file is closed.
- - Chunks are compacted one at a time, at a limited rate, and not while writers wait for buffer space. Programs never wait for it.
+ - Chunks are compacted one at a time, at a limited rate, and not while the write buffer is full. Programs never wait for it.
  - Nothing depends on it. Errors are logged, and the chunk is left as it is until more is written or `keelfs compact` is run.
 """
 

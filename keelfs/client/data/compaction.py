@@ -89,8 +89,9 @@ def plan(
 
 
 def relief(extents: Sequence[Extent], extents_max: int) -> CompactionPlan | None:
-    """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves too many
-    extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be done."""
+    """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves
+    too many extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be
+    done."""
     is_long = len(extents) > _CROWDED_EXTENTS
     if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:
         return None

@@ -61,7 +61,7 @@ class IdRanges:
         return number
 
     async def next(self, *, checkable: bool = False) -> int:
-        """Return a number never issued before, waiting for an allocation if necessary. Raises FsError if none can be allocated."""
+        """Return a number never issued before, waiting for an allocation if necessary. Raises FsError if that fails."""
         while (number := self.take(checkable=checkable)) is None:
             await self.available()
         return number

@@ -1,8 +1,8 @@
 """Tracks this mount's changes of file contents until every other mount shows them.
 
 The service answers such a change at once, because the mount holds locks until then that its own acknowledgements may need. If
-other mounts have yet to acknowledge it, the answer says `unacknowledged`, and an AwaitAcknowledged request follows. Like every request, it is
-sent again after a lost connection.
+other mounts have yet to acknowledge it, the answer says `unacknowledged`, and an AwaitAcknowledged request follows. Like every
+request, it is sent again after a lost connection.
 """
 
 from __future__ import annotations

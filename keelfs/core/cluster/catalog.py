@@ -236,8 +236,8 @@ def may_create(txn: ReadTxn, name: str) -> bool:
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """A registration succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume: it has
-    lost the listed one in a restore."""
+    """A registration succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume:
+    it has lost the listed one in a restore."""
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 
 

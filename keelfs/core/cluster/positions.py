@@ -3,8 +3,8 @@
     MIRRORED_BY   version u8 | index u64 | time i64 | reported i64 | its nodes' addresses | 0 | node | 0 | JSON of Holdings
 
 Objects of files that were removed after the oldest position are kept, because a reader at that mirror may still need them
-(delete_assignments.py). The leader writes the positions down from time to time; its own knowledge is more recent (known_mirrors.py).
-The leader also decides which positions still count, because that depends on a setting.
+(delete_assignments.py). The leader writes the positions down from time to time; its own knowledge is more recent
+(known_mirrors.py). The leader also decides which positions still count, because that depends on a setting.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Allocations of slice numbers: which slices a session may add to files.
 
-Only a number allocated to the session can enter an extent map, from AllocateIds until the session ends or returns the range. After
-that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in use,
-nor queued for deletion, nor allocated will never be needed (docs/internals/objects.md).
+Only a number allocated to the session can enter an extent map, from AllocateIds until the session ends or returns the range.
+After that it never can, because numbers are not reused. Garbage collection relies on this: an object whose slice is neither in
+use, nor queued for deletion, nor allocated will never be needed (docs/internals/objects.md).
 
 Each session has one small value. Clients return a range when they have nothing left to commit from it, so a session has only a
 few. If a client never returns any, its oldest ranges are revoked.
@@ -39,8 +39,8 @@ def of_session(txn: ReadTxn, session: int) -> Ranges:
 
 
 def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, bytes]:
-    """The pages that record these uses, for `write`. EINVAL unless each slice is allocated to the session, and is new or an open
-    pack."""
+    """The pages that record these uses, for `write`. EINVAL unless each slice is allocated to the session, and is new or an
+    open pack."""
     value = txn.get(keys.slice_allocation(session))
     if value is None:
         raise FsError(errno.EINVAL, f"session {session} has no slices")

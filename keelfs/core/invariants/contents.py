@@ -71,12 +71,12 @@ def _chunks(state: State, held: Sorted, part: Part) -> Iterator[Violation]:
             yield Violation(10, f"inode {ino} has {kept} bytes allocated, its extents take {counted}", ino=ino)
 
 
-def _only_slice(value: bytes, length_max: int) -> int:
+def _only_slice(value: bytes, end_max: int) -> int:
     """A shortcut for most chunks: the record, without its inode, of one valid extent that has bytes. 0 for any other chunk."""
     if len(value) != _ONE_EXTENT.size:
         return 0
     pos, length, number, off, kind = _ONE_EXTENT.unpack(value)
-    is_within = pos + length <= length_max and pos + length <= CHUNK_BYTES and off + length <= kind & ~_INLINE <= CHUNK_BYTES
+    is_within = pos + length <= end_max and pos + length <= CHUNK_BYTES and off + length <= kind & ~_INLINE <= CHUNK_BYTES
     return number << 96 | kind if is_within and length and 0 < number < ZEROS else 0
 
 
@@ -88,13 +88,13 @@ def _within(ino: int, index: int, chunk: list[Extent], size: int) -> Iterator[Vi
         at = one.pos + one.length
 
 
-def fits(one: Extent, length_max: int) -> bool:
-    """Whether an extent is within its slice and chunk, and, if it has bytes, within the `length_max` that the file leaves it."""
+def fits(one: Extent, end_max: int) -> bool:
+    """Whether an extent is within its slice and chunk and, if it has bytes, within the file, which ends at `end_max`."""
     end = one.pos + one.length
     if one.slice == ZEROS:
         is_run = not one.off or one.length == CHUNK_BYTES
         return end <= CHUNK_BYTES and is_run and not one.size and not one.inline
-    return end <= min(CHUNK_BYTES, length_max) and one.off + one.length <= one.size <= CHUNK_BYTES
+    return end <= min(CHUNK_BYTES, end_max) and one.off + one.length <= one.size <= CHUNK_BYTES
 
 
 def _hold(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent]) -> Iterator[Violation]:

@@ -1,7 +1,7 @@
 """commit_slices: add written data to a file. Result: inode.
 
-The slices are written over the file in order. Their numbers are allocated to the session (EINVAL for a number that is not, or that
-was committed elsewhere), and their objects are durable. One slice may supply several ranges
+The slices are written over the file in order. Their numbers are allocated to the session (EINVAL for a number that is not, or
+that was committed elsewhere), and their objects are durable. One slice may supply several ranges
 of a chunk, because small writes share an object. Slice 0 makes a hole; a hole also extends the file to its end. Orphans accept
 writes, since a client has them open. Immutable files do not (EPERM), even through descriptors opened before.
 

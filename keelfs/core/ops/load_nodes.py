@@ -384,9 +384,9 @@ class _Batch:
         after = keys.chunk(ino, first - 1) if first else b""
         return next(self._txn.scan(keys.chunks(ino), after), None) is not None
 
-    def _extents(self, chunk: LoadedChunk, length_max: int) -> list[Extent]:
+    def _extents(self, chunk: LoadedChunk, end_max: int) -> list[Extent]:
         """The chunk's extents with the slice numbers of this cluster.
-        EINVAL if they violate I11 of docs/internals/invariants.md. `length_max`:
+        EINVAL if they violate I11 of docs/internals/invariants.md. `end_max`:
         bytes up to the end of the file."""
         row, before = [], 0
         if not chunk.extents or len(chunk.extents) % extents.RECORD_BYTES:
@@ -396,7 +396,7 @@ class _Batch:
             if slice_id == ZEROS:
                 sound = end <= CHUNK_BYTES and not (size or inline) and (not off or length == CHUNK_BYTES)
             else:
-                sound = end <= min(CHUNK_BYTES, length_max) and off + length <= size <= CHUNK_BYTES and slice_id > 0
+                sound = end <= min(CHUNK_BYTES, end_max) and off + length <= size <= CHUNK_BYTES and slice_id > 0
                 slice_id = self._slice(slice_id)
             if not sound or length <= 0 or pos < before:
                 raise FsError(errno.EINVAL, f"chunk {chunk.number} has an impossible extent at {pos}, of {length} bytes")

@@ -4,7 +4,7 @@
 `acl` false, existing ACLs are kept but not enforced; when it is switched on again, they apply as before. A capacity may be
 below the present usage; then nothing can grow until enough is freed. `trash_days` creates the trash, or lets it expire
 (trash.py). `compression` and `encryption` have rules of their own (data/encoding.py), and so has `sources` (data/sources.py).
-`slices_from` is not stored: it raises the counter of slice numbers when the volume takes ownership of a store (cluster/forks.py).
+`slices_from` is not stored: it raises the counter of slice numbers when the volume adopts a store (cluster/forks.py).
 
 A `far_store` begins a move to another store, and sets `store_since` to the next slice number: only lower slices can have
 objects in the old store. Before its last copy, the move sets `slices_min` to that number (keelfs/admin/stores/moving.py).

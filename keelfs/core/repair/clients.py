@@ -61,8 +61,8 @@ def _repair_inode_allocations(planned: PlannedChanges, state: State, whole: set[
 
 
 def _repair_slice_allocations(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
-    """Leave numbers that are allocated twice with one session, and remove allocations without a session. A client cannot commit slices
-    whose allocation it lost."""
+    """Leave numbers that are allocated twice with one session, and remove allocations without a session. A client cannot commit
+    slices whose allocation it lost."""
     allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
     kept: dict[int, list[tuple[int, int]]] = {number: [] for number in allocations}
     last_taken = 0

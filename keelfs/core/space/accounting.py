@@ -78,8 +78,8 @@ class UsageAccounting:
         return self.accounts.volume(volume).settings
 
     def require_new_inode(self, inode: Inode, parent: int) -> None:
-        """Check the quotas for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in the
-        directories."""
+        """Check the quotas for a new inode with a name in `parent` (0: without a name): in the volume, for its owners, and in
+        the directories."""
         cost = cost_of(inode)
         _, user, group = self.accounts.of(inode)
         self._require_volume(inode.volume, cost.bytes, 1)
@@ -108,7 +108,7 @@ class UsageAccounting:
         self._require(self.accounts.owner(volume, prefix, number), more, prefix, number)
 
     def require_change(self, old: Inode, new: Inode) -> None:
-        """Check the quotas for the additional cost of an inode that changes from `old` to `new`, possibly with another owner."""
+        """Check the quotas for the extra cost of an inode that changes from `old` to `new`, possibly with another owner."""
         more = bytes_of(new) - bytes_of(old)
         cost = Cost(more, 0, 0)
         if more > 0:

@@ -1,7 +1,7 @@
 """Creates inodes: number, owner, mode, ACLs, first name and accounting.
 
-`prepare` makes all checks and may refuse; `write` only writes. The number comes from the counter or from a range allocated to the
-session. Each number is used once: it is removed from the range.
+`prepare` makes all checks and may refuse; `write` only writes. The number comes from the counter or from a range allocated to
+the session. Each number is used once: it is removed from the range.
 """
 
 from __future__ import annotations
