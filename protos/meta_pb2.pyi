@@ -69,7 +69,7 @@ class ClientFrame(_message.Message):
     DETACH_FIELD_NUMBER: _builtins.int
     RENEW_FIELD_NUMBER: _builtins.int
     RESTS_FIELD_NUMBER: _builtins.int
-    HEARD_FIELD_NUMBER: _builtins.int
+    ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     HOLDS_FOLLOW_FIELD_NUMBER: _builtins.int
     RETURNED_FIELD_NUMBER: _builtins.int
     OPENED_FIELD_NUMBER: _builtins.int
@@ -84,10 +84,10 @@ class ClientFrame(_message.Message):
     """extend the lease on this client's caches; not again before ServerFrame.renewed"""
     rests: _builtins.bool
     """with `renew`: the client lets this lease lapse, and goes on acknowledging"""
-    heard: _builtins.int
+    acknowledged: _builtins.int
     """all invalidations up to that ServerFrame.notice are in effect here"""
     holds_follow: _builtins.bool
-    """with `heard`: an invalidated file is open here from a cached open, and its Open follows"""
+    """with `acknowledged`: an invalidated file is open here from a cached open, and its Open follows"""
     report: _builtins.bytes
     """a keelfs.report.v1.MountReport, every few seconds"""
     leaves: _builtins.bool
@@ -128,7 +128,7 @@ class ClientFrame(_message.Message):
         detach: _builtins.bool = ...,
         renew: _builtins.bool = ...,
         rests: _builtins.bool = ...,
-        heard: _builtins.int = ...,
+        acknowledged: _builtins.int = ...,
         holds_follow: _builtins.bool = ...,
         returned: _abc.Iterable[_builtins.int] | None = ...,
         opened: _abc.Iterable[_builtins.int] | None = ...,
@@ -139,7 +139,7 @@ class ClientFrame(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["attach", b"attach", "standby", b"standby"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "attach", b"attach", "detach", b"detach", "heard", b"heard", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_seq", b"acked_seq", "acknowledged", b"acknowledged", "attach", b"attach", "detach", b"detach", "holds_follow", b"holds_follow", "leaves", b"leaves", "link", b"link", "opened", b"opened", "released", b"released", "renew", b"renew", "report", b"report", "requests", b"requests", "rests", b"rests", "returned", b"returned", "standby", b"standby"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -210,7 +210,7 @@ class Attach(_message.Message):
     relayed: _builtins.bool
     """by a mirror, for a mount there: frames are to say their index"""
     acknowledges: _builtins.bool
-    """this client sends `heard`: the answers to others' changes wait for it"""
+    """this client sends `acknowledged`: the answers to others' changes wait for it"""
     leases: _builtins.bool
     """this client may hold directories exclusively (docs/internals/client-protocol.md, "Leases")"""
     new_secret: _builtins.bytes
@@ -351,7 +351,7 @@ class Attached(_message.Message):
     protocol: _builtins.int
     volume_id: _builtins.int
     limited: _builtins.bool
-    """something in the volume has a limit on bytes: ask for room before taking data (ReserveRoom)"""
+    """something in the volume has a limit on bytes: reserve quota before taking data (ReserveQuota)"""
     sessions: _builtins.int
     """how many the leader has, about: a new leader needs time to take them all back"""
     renews: _builtins.bool
@@ -630,16 +630,16 @@ class Request(_message.Message):
     GETXATTR_FIELD_NUMBER: _builtins.int
     LISTXATTR_FIELD_NUMBER: _builtins.int
     STATFS_FIELD_NUMBER: _builtins.int
-    CLAIM_DELETES_FIELD_NUMBER: _builtins.int
+    TAKE_DELETES_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     RESOLVE_FIELD_NUMBER: _builtins.int
     GET_LOCK_FIELD_NUMBER: _builtins.int
     LOCK_WAIT_FIELD_NUMBER: _builtins.int
-    RESERVE_ROOM_FIELD_NUMBER: _builtins.int
-    RETURN_ROOM_FIELD_NUMBER: _builtins.int
+    RESERVE_QUOTA_FIELD_NUMBER: _builtins.int
+    RETURN_QUOTA_FIELD_NUMBER: _builtins.int
     CONFIRM_FIELD_NUMBER: _builtins.int
     ACQUIRE_LEASE_FIELD_NUMBER: _builtins.int
-    AWAIT_HEARD_FIELD_NUMBER: _builtins.int
+    AWAIT_ACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     CLONE_PROGRESS_FIELD_NUMBER: _builtins.int
     PROBE_STORE_FIELD_NUMBER: _builtins.int
     SLICE_URLS_FIELD_NUMBER: _builtins.int
@@ -664,7 +664,7 @@ class Request(_message.Message):
     COMMIT_SLICES_FIELD_NUMBER: _builtins.int
     SETXATTR_FIELD_NUMBER: _builtins.int
     REMOVEXATTR_FIELD_NUMBER: _builtins.int
-    LEASE_IDS_FIELD_NUMBER: _builtins.int
+    ALLOCATE_IDS_FIELD_NUMBER: _builtins.int
     FINISH_DELETES_FIELD_NUMBER: _builtins.int
     SET_LOCK_FIELD_NUMBER: _builtins.int
     CANCEL_LOCK_FIELD_NUMBER: _builtins.int
@@ -720,7 +720,7 @@ class Request(_message.Message):
     @_builtins.property
     def statfs(self) -> Global___StatFs: ...
     @_builtins.property
-    def claim_deletes(self) -> Global___ClaimDeletes: ...
+    def take_deletes(self) -> Global___TakeDeletes: ...
     @_builtins.property
     def access(self) -> Global___Access: ...
     @_builtins.property
@@ -730,15 +730,15 @@ class Request(_message.Message):
     @_builtins.property
     def lock_wait(self) -> Global___LockWait: ...
     @_builtins.property
-    def reserve_room(self) -> Global___ReserveRoom: ...
+    def reserve_quota(self) -> Global___ReserveQuota: ...
     @_builtins.property
-    def return_room(self) -> Global___ReturnRoom: ...
+    def return_quota(self) -> Global___ReturnQuota: ...
     @_builtins.property
     def confirm(self) -> Global___Confirm: ...
     @_builtins.property
     def acquire_lease(self) -> Global___AcquireLease: ...
     @_builtins.property
-    def await_heard(self) -> Global___AwaitHeard: ...
+    def await_acknowledged(self) -> Global___AwaitAcknowledged: ...
     @_builtins.property
     def clone_progress(self) -> Global___CloneProgress: ...
     @_builtins.property
@@ -790,7 +790,7 @@ class Request(_message.Message):
     @_builtins.property
     def removexattr(self) -> Global___RemoveXattr: ...
     @_builtins.property
-    def lease_ids(self) -> Global___LeaseIds: ...
+    def allocate_ids(self) -> Global___AllocateIds: ...
     @_builtins.property
     def finish_deletes(self) -> Global___FinishDeletes: ...
     @_builtins.property
@@ -843,16 +843,16 @@ class Request(_message.Message):
         getxattr: Global___GetXattr | None = ...,
         listxattr: Global___ListXattr | None = ...,
         statfs: Global___StatFs | None = ...,
-        claim_deletes: Global___ClaimDeletes | None = ...,
+        take_deletes: Global___TakeDeletes | None = ...,
         access: Global___Access | None = ...,
         resolve: Global___ResolvePath | None = ...,
         get_lock: Global___GetLock | None = ...,
         lock_wait: Global___LockWait | None = ...,
-        reserve_room: Global___ReserveRoom | None = ...,
-        return_room: Global___ReturnRoom | None = ...,
+        reserve_quota: Global___ReserveQuota | None = ...,
+        return_quota: Global___ReturnQuota | None = ...,
         confirm: Global___Confirm | None = ...,
         acquire_lease: Global___AcquireLease | None = ...,
-        await_heard: Global___AwaitHeard | None = ...,
+        await_acknowledged: Global___AwaitAcknowledged | None = ...,
         clone_progress: Global___CloneProgress | None = ...,
         probe_store: Global___ProbeStore | None = ...,
         slice_urls: Global___SliceUrls | None = ...,
@@ -877,7 +877,7 @@ class Request(_message.Message):
         commit_slices: Global___CommitSlices | None = ...,
         setxattr: Global___SetXattr | None = ...,
         removexattr: Global___RemoveXattr | None = ...,
-        lease_ids: Global___LeaseIds | None = ...,
+        allocate_ids: Global___AllocateIds | None = ...,
         finish_deletes: Global___FinishDeletes | None = ...,
         set_lock: Global___SetLock | None = ...,
         cancel_lock: Global___CancelLock | None = ...,
@@ -895,11 +895,11 @@ class Request(_message.Message):
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
         create_files: Global___CreateFiles | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "await_heard", b"await_heard", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "at_ns", b"at_ns", "await_heard", b"await_heard", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "claim_deletes", b"claim_deletes", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "lease_ids", b"lease_ids", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_room", b"reserve_room", "resolve", b"resolve", "return_room", b"return_room", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "claim_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_room", "return_room", "confirm", "acquire_lease", "await_heard", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "lease_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "take_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -1155,7 +1155,7 @@ class StatFs(_message.Message):
 Global___StatFs: _TypeAlias = StatFs  # noqa: Y015
 
 @_typing.final
-class ClaimDeletes(_message.Message):
+class TakeDeletes(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     LIMIT_FIELD_NUMBER: _builtins.int
@@ -1171,7 +1171,7 @@ class ClaimDeletes(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ClaimDeletes: _TypeAlias = ClaimDeletes  # noqa: Y015
+Global___TakeDeletes: _TypeAlias = TakeDeletes  # noqa: Y015
 
 @_typing.final
 class Access(_message.Message):
@@ -1200,8 +1200,8 @@ class Access(_message.Message):
 Global___Access: _TypeAlias = Access  # noqa: Y015
 
 @_typing.final
-class ReserveRoom(_message.Message):
-    """Room below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
+class ReserveQuota(_message.Message):
+    """Reserves quota below limits on bytes, for what is written and not committed yet (docs/concepts/quotas.md). -> first: the pool that it is in, 0 = the
     file is under no such limit; count: bytes granted, fewer than `least` when there are no more. EDQUOT, ENOSPC: none is left.
     EAGAIN: others were asked to return what they do not use; ask again.
     renews: it replaces a reservation that was lost with a stream. A new leader answers these first, during its grace period.
@@ -1235,10 +1235,10 @@ class ReserveRoom(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReserveRoom: _TypeAlias = ReserveRoom  # noqa: Y015
+Global___ReserveQuota: _TypeAlias = ReserveQuota  # noqa: Y015
 
 @_typing.final
-class ReturnRoom(_message.Message):
+class ReturnQuota(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
@@ -1260,7 +1260,7 @@ class ReturnRoom(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReturnRoom: _TypeAlias = ReturnRoom  # noqa: Y015
+Global___ReturnQuota: _TypeAlias = ReturnQuota  # noqa: Y015
 
 @_typing.final
 class Confirm(_message.Message):
@@ -1327,7 +1327,7 @@ class AcquireLease(_message.Message):
 Global___AcquireLease: _TypeAlias = AcquireLease  # noqa: Y015
 
 @_typing.final
-class AwaitHeard(_message.Message):
+class AwaitAcknowledged(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SEQ_FIELD_NUMBER: _builtins.int
@@ -1343,7 +1343,7 @@ class AwaitHeard(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AwaitHeard: _TypeAlias = AwaitHeard  # noqa: Y015
+Global___AwaitAcknowledged: _TypeAlias = AwaitAcknowledged  # noqa: Y015
 
 @_typing.final
 class ResolvePath(_message.Message):
@@ -1415,7 +1415,7 @@ Global___ProbeStore: _TypeAlias = ProbeStore  # noqa: Y015
 
 @_typing.final
 class SliceUrls(_message.Message):
-    """of a leased, uncommitted slice -> urls"""
+    """of an allocated, uncommitted slice -> urls"""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1688,7 +1688,7 @@ class Create(_message.Message):
     exclusive: _builtins.bool
     """O_EXCL"""
     ino: _builtins.int
-    """0 = the server picks; else a number from a range leased to this session"""
+    """0 = the server picks; else a number from a range allocated to this session"""
     @_builtins.property
     def cred(self) -> Global___Cred: ...
     def __init__(
@@ -2022,7 +2022,7 @@ class NewSlice(_message.Message):
     pos: _builtins.int
     """byte offset within the chunk"""
     slice: _builtins.int
-    """number from a leased range; 0 = a hole; may serve several places of one chunk in one commit"""
+    """number from an allocated range; 0 = a hole; may serve several places of one chunk in one commit"""
     size: _builtins.int
     """bytes the slice's objects hold"""
     off: _builtins.int
@@ -2069,7 +2069,7 @@ class CommitSlices(_message.Message):
     MTIME_NS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     APPEND_FIELD_NUMBER: _builtins.int
     SPILLS_FIELD_NUMBER: _builtins.int
     EXTENDS_FIELD_NUMBER: _builtins.int
@@ -2080,8 +2080,8 @@ class CommitSlices(_message.Message):
     kill_priv: _builtins.bool
     """clear setuid, setgid (of group-executables) and security.capability"""
     pool: _builtins.int
-    room: _builtins.int
-    """so much of a pool's room goes into the commit; of no meaning to the state"""
+    reserved_bytes: _builtins.int
+    """so much of a pool's reservation goes into the commit; of no meaning to the state"""
     append: _builtins.bool
     """the first slice begins at the end of the file, wherever that is; the others keep their distance to it"""
     spills: _builtins.bool
@@ -2100,7 +2100,7 @@ class CommitSlices(_message.Message):
         mtime_ns: _builtins.int = ...,
         kill_priv: _builtins.bool = ...,
         pool: _builtins.int = ...,
-        room: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
         append: _builtins.bool = ...,
         spills: _builtins.bool = ...,
         extends: _builtins.bool = ...,
@@ -2108,7 +2108,7 @@ class CommitSlices(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "dated", b"dated", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "room", b"room", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "dated", b"dated", "extends", b"extends", "ino", b"ino", "kill_priv", b"kill_priv", "mtime_ns", b"mtime_ns", "pool", b"pool", "reserved_bytes", b"reserved_bytes", "slices", b"slices", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2127,12 +2127,12 @@ class CreateFiles(_message.Message):
     SPILLS_FIELD_NUMBER: _builtins.int
     KILL_PRIV_FIELD_NUMBER: _builtins.int
     POOL_FIELD_NUMBER: _builtins.int
-    ROOM_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
     spills: _builtins.bool
     kill_priv: _builtins.bool
     """the flags of each commit"""
     pool: _builtins.int
-    room: _builtins.int
+    reserved_bytes: _builtins.int
     """as in CommitSlices, for all files together"""
     @_builtins.property
     def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewFile]: ...
@@ -2146,11 +2146,11 @@ class CreateFiles(_message.Message):
         spills: _builtins.bool = ...,
         kill_priv: _builtins.bool = ...,
         pool: _builtins.int = ...,
-        room: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "room", b"room", "spills", b"spills"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "reserved_bytes", b"reserved_bytes", "spills", b"spills"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2178,7 +2178,7 @@ class NewFile(_message.Message):
     ino: _builtins.int
     mode: _builtins.int
     umask: _builtins.int
-    """ino: leased, not 0"""
+    """ino: allocated, not 0"""
     at_ns: _builtins.int
     """of the create: btime, and the parent's mtime and ctime"""
     atime_ns: _builtins.int
@@ -2295,7 +2295,7 @@ class RemoveXattr(_message.Message):
 Global___RemoveXattr: _TypeAlias = RemoveXattr  # noqa: Y015
 
 @_typing.final
-class LeaseIds(_message.Message):
+class AllocateIds(_message.Message):
     """-> first, count"""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -2308,7 +2308,7 @@ class LeaseIds(_message.Message):
     count: _builtins.int
     @_builtins.property
     def returned(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """first numbers of leased slice ranges of which nothing will be committed any more"""
+        """first numbers of allocated slice ranges of which nothing will be committed any more"""
 
     def __init__(
         self,
@@ -2323,7 +2323,7 @@ class LeaseIds(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LeaseIds: _TypeAlias = LeaseIds  # noqa: Y015
+Global___AllocateIds: _TypeAlias = AllocateIds  # noqa: Y015
 
 @_typing.final
 class FinishDeletes(_message.Message):
@@ -3274,14 +3274,14 @@ class Response(_message.Message):
     FIRST_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
     STATFS_FIELD_NUMBER: _builtins.int
-    DOOMED_FIELD_NUMBER: _builtins.int
+    PENDING_DELETIONS_FIELD_NUMBER: _builtins.int
     OWNERS_FIELD_NUMBER: _builtins.int
     INLINE_DATA_FIELD_NUMBER: _builtins.int
     LOCK_FIELD_NUMBER: _builtins.int
     URLS_FIELD_NUMBER: _builtins.int
     DIGESTS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
-    UNHEARD_FIELD_NUMBER: _builtins.int
+    UNACKNOWLEDGED_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     REMOVED_ENTRIES_FIELD_NUMBER: _builtins.int
     SNAPSHOTS_FIELD_NUMBER: _builtins.int
@@ -3301,8 +3301,8 @@ class Response(_message.Message):
     eof: _builtins.bool
     first: _builtins.int
     count: _builtins.int
-    unheard: _builtins.bool
-    """of a change of contents or size: other mounts may still show the old ones; see AwaitHeard"""
+    unacknowledged: _builtins.bool
+    """of a change of contents or size: other mounts may still show the old ones; see AwaitAcknowledged"""
     removed: _builtins.bool
     """of Open: the file has no name any more, or one in the trash"""
     next_name: _builtins.bytes
@@ -3318,7 +3318,7 @@ class Response(_message.Message):
     @_builtins.property
     def statfs(self) -> Global___StatFsResult: ...
     @_builtins.property
-    def doomed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Doomed]: ...
+    def pending_deletions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PendingDeletion]: ...
     @_builtins.property
     def owners(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """of ReadSlices: slice -> the number of chunks that hold it, if there are several"""
@@ -3366,14 +3366,14 @@ class Response(_message.Message):
         first: _builtins.int = ...,
         count: _builtins.int = ...,
         statfs: Global___StatFsResult | None = ...,
-        doomed: _abc.Iterable[Global___Doomed] | None = ...,
+        pending_deletions: _abc.Iterable[Global___PendingDeletion] | None = ...,
         owners: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         inline_data: _abc.Iterable[Global___InlineData] | None = ...,
         lock: Global___HeldLock | None = ...,
         urls: _abc.Iterable[Global___BlockUrls] | None = ...,
         digests: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
         lease: Global___Lease | None = ...,
-        unheard: _builtins.bool = ...,
+        unacknowledged: _builtins.bool = ...,
         removed: _builtins.bool = ...,
         removed_entries: _abc.Iterable[Global___RemovedEntry] | None = ...,
         snapshots: _abc.Iterable[Global___SnapshotInfo] | None = ...,
@@ -3383,7 +3383,7 @@ class Response(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lock", b"lock", "statfs", b"statfs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "doomed", b"doomed", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unheard", b"unheard", "urls", b"urls"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attr", b"attr", "changed", b"changed", "count", b"count", "data", b"data", "detail", b"detail", "digests", b"digests", "entries", b"entries", "eof", b"eof", "errno", b"errno", "existed", b"existed", "extents", b"extents", "first", b"first", "id", b"id", "inline_data", b"inline_data", "lease", b"lease", "lock", b"lock", "next_name", b"next_name", "other_attr", b"other_attr", "owners", b"owners", "packed_entries", b"packed_entries", "parent2_attr", b"parent2_attr", "parent_attr", b"parent_attr", "pending_deletions", b"pending_deletions", "removed", b"removed", "removed_entries", b"removed_entries", "schedule", b"schedule", "snapshots", b"snapshots", "statfs", b"statfs", "unacknowledged", b"unacknowledged", "urls", b"urls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3603,7 +3603,7 @@ class StatFsResult(_message.Message):
 Global___StatFsResult: _TypeAlias = StatFsResult  # noqa: Y015
 
 @_typing.final
-class Doomed(_message.Message):
+class PendingDeletion(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SLICE_FIELD_NUMBER: _builtins.int
@@ -3625,7 +3625,7 @@ class Doomed(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Doomed: _TypeAlias = Doomed  # noqa: Y015
+Global___PendingDeletion: _TypeAlias = PendingDeletion  # noqa: Y015
 
 @_typing.final
 class Notification(_message.Message):
@@ -3638,7 +3638,7 @@ class Notification(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     LOCK_GRANTED_FIELD_NUMBER: _builtins.int
     LIMITS_CHANGED_FIELD_NUMBER: _builtins.int
-    ROOM_WANTED_FIELD_NUMBER: _builtins.int
+    QUOTA_WANTED_FIELD_NUMBER: _builtins.int
     RECALL_FIELD_NUMBER: _builtins.int
     INVAL_DIRECTORY_FIELD_NUMBER: _builtins.int
     GROUP_CHANGED_FIELD_NUMBER: _builtins.int
@@ -3659,7 +3659,7 @@ class Notification(_message.Message):
     @_builtins.property
     def limits_changed(self) -> Global___LimitsChanged: ...
     @_builtins.property
-    def room_wanted(self) -> Global___RoomWanted: ...
+    def quota_wanted(self) -> Global___QuotaWanted: ...
     @_builtins.property
     def recall(self) -> Global___Recall: ...
     @_builtins.property
@@ -3674,16 +3674,16 @@ class Notification(_message.Message):
         members: Global___Members | None = ...,
         lock_granted: Global___LockGranted | None = ...,
         limits_changed: Global___LimitsChanged | None = ...,
-        room_wanted: Global___RoomWanted | None = ...,
+        quota_wanted: Global___QuotaWanted | None = ...,
         recall: Global___Recall | None = ...,
         inval_directory: Global___InvalDirectory | None = ...,
         group_changed: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "recall", b"recall", "room_wanted", b"room_wanted", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "recall", b"recall", "room_wanted", b"room_wanted", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deletes_waiting", b"deletes_waiting", "group_changed", b"group_changed", "inval_directory", b"inval_directory", "inval_entry", b"inval_entry", "inval_inode", b"inval_inode", "limits_changed", b"limits_changed", "lock_granted", b"lock_granted", "members", b"members", "quota_wanted", b"quota_wanted", "recall", b"recall", "session_expired", b"session_expired", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "room_wanted", "recall", "inval_directory", "group_changed"]  # noqa: Y015
+    _WhichOneofReturnType_what: _TypeAlias = _typing.Literal["inval_inode", "inval_entry", "session_expired", "deletes_waiting", "members", "lock_granted", "limits_changed", "quota_wanted", "recall", "inval_directory", "group_changed"]  # noqa: Y015
     _WhichOneofArgType_what: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_what) -> _WhichOneofReturnType_what | None: ...
 
@@ -3816,7 +3816,7 @@ class LimitsChanged(_message.Message):
 Global___LimitsChanged: _TypeAlias = LimitsChanged  # noqa: Y015
 
 @_typing.final
-class RoomWanted(_message.Message):
+class QuotaWanted(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     POOL_FIELD_NUMBER: _builtins.int
@@ -3832,7 +3832,7 @@ class RoomWanted(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RoomWanted: _TypeAlias = RoomWanted  # noqa: Y015
+Global___QuotaWanted: _TypeAlias = QuotaWanted  # noqa: Y015
 
 @_typing.final
 class InvalDirectory(_message.Message):

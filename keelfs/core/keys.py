@@ -32,13 +32,13 @@ SYMLINK: Final = b"Y"
 LINK: Final = b"P"
 BACKLOG: Final = b"p"
 ORPHAN: Final = b"O"
-DOOMED: Final = b"D"
+DELETE_QUEUE: Final = b"D"
 SLICE_REFS: Final = b"K"
 DIGESTS: Final = b"h"
 SESSION: Final = b"S"
 SESSION_ACKED: Final = b"A"
 RESULT: Final = b"R"
-LEASE: Final = b"G"
+INODE_ALLOCATION: Final = b"G"
 VOLUME: Final = b"V"
 VOLUME_NAME: Final = b"W"
 LEDGER: Final = b"U"
@@ -54,7 +54,7 @@ TREE: Final = b"T"
 OWNER: Final = b"u"
 LIMITED: Final = b"q"
 LOAD: Final = b"l"
-SLICE_LEASE: Final = b"s"
+SLICE_ALLOCATION: Final = b"s"
 SLICE_USES: Final = b"b"
 TRASH: Final = b"t"
 CLONE: Final = b"c"
@@ -90,7 +90,7 @@ TABLE: Final = (
     Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"),
     Kind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
     Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
-    Kind(DOOMED, "delete queue", "slice u64", "size, volume, time queued"),
+    Kind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
     Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
     Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
     Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
@@ -101,7 +101,7 @@ TABLE: Final = (
         "acked seq u64, volume u32, dormant u32, last seq of its journal u64, its last version that was not late u64",
     ),
     Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
-    Kind(LEASE, "inode numbers leased to a session", "session u64", "pairs of first and last, u64 each"),
+    Kind(INODE_ALLOCATION, "inode numbers allocated to a session", "session u64", "pairs of first and last, u64 each"),
     Kind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),
     Kind(VOLUME_NAME, "volume by name", "name", "volume u32"),
     Kind(
@@ -127,15 +127,17 @@ TABLE: Final = (
     Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
     Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
     Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
-    Kind(SLICE_LEASE, "slice numbers leased to a session", "session u64", "pairs of first and last, u64 each, ascending"),
+    Kind(
+        SLICE_ALLOCATION, "slice numbers allocated to a session", "session u64", "pairs of first and last, u64 each, ascending"
+    ),
     Kind(SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"),
     Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
     Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
     Kind(
         MIRRORED_BY,
-        "claim of a mirror",
+        "position of a mirror",
         "its cluster's id",
-        "index and time up to which it has everything, when heard, where, what it holds",
+        "index and time up to which it has everything, when reported, where, what it holds",
     ),
     Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
     Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
@@ -226,15 +228,15 @@ link: Final = partial(_TWO, LINK)
 links: Final = partial(_ONE, LINK)
 backlog: Final = partial(_ONE, BACKLOG)
 orphan: Final = partial(_ONE, ORPHAN)
-doomed: Final = partial(_ONE, DOOMED)
+pending_deletion: Final = partial(_ONE, DELETE_QUEUE)
 slice_refs: Final = partial(_ONE, SLICE_REFS)
 digests: Final = partial(_ONE, DIGESTS)
 session: Final = partial(_ONE, SESSION)
 session_acked: Final = partial(_ONE, SESSION_ACKED)
 result: Final = partial(_TWO, RESULT)
 results: Final = partial(_ONE, RESULT)
-lease: Final = partial(_ONE, LEASE)
-slice_lease: Final = partial(_ONE, SLICE_LEASE)
+inode_allocation: Final = partial(_ONE, INODE_ALLOCATION)
+slice_allocation: Final = partial(_ONE, SLICE_ALLOCATION)
 slice_uses: Final = partial(_ONE, SLICE_USES)
 volume: Final = partial(_VOLUME, VOLUME)
 ledger: Final = partial(_VOLUME, LEDGER)

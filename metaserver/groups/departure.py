@@ -45,7 +45,7 @@ _WAIT_MAX_S: Final = 2.0
 
 
 class Unanswered(MetaserverError):
-    """The target may or may not have carried out the step."""
+    """The target may or may not have executed the step."""
 
 
 class Answer(NamedTuple):
@@ -140,7 +140,7 @@ class Departure:
         require_success(await self._source.log(op))
 
     def _step(self, step: Receive, move: Move) -> ReceiveVolume:
-        """The commit adds one to `moves`, but the ticket keeps the earlier count."""
+        """Build the next message to the target, with the move count from before the commit."""
         name, before = self._volume_record.name, move.moves - move.is_away
         return ReceiveVolume(self._volume, step, name, catalog.own_group(self._txn), before, move.attempt)
 
@@ -222,7 +222,7 @@ class Departure:
             raise FsError(errno.ECANCELED, self._why_abort)
 
     async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
-        """Send a step until the target has carried it out. Raises FsError if it refuses, or after PATIENCE_S."""
+        """Send a step until the target has executed it. Raises FsError if it refuses, or after PATIENCE_S."""
         until_s = time.monotonic() + PATIENCE_S
         while time.monotonic() < until_s:
             self._require_wanted()

@@ -11,7 +11,7 @@ from typing import Final
 from keelfs.core import machine, reads
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.access.caller import Caller, name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.leader.background_work import BackgroundWork
@@ -112,18 +112,18 @@ class LeaderAuthority(Authority):
         if self.background.sweeper.forbids(inode):
             raise FsError(errno.ESTALE, f"inode {inode.ino} is in a tree that is being removed")
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[Doomed]:
+    def take_deletes(self, session: LiveSession, limit: int) -> list[PendingDeletion]:
         if is_presigned(reads.volume(self.tables.shown, session.volume).settings_json):
             return []  # the service deletes them
-        return self.background.deletes.claim(session.id, session.volume, limit, name_of(session.identity))
+        return self.background.deletes.assign(session.id, session.volume, limit, name_of(session.identity))
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
         least, seq = asked.least, asked.commit
         if seq and (seq <= session.acked_seq or machine.find_result(self.tables.shown, session.id, seq) is not None):
             least = 0  # the state has charged that commit
         return self.tables.reservations.reserve(session.id, inode, least, asked.wanted, renews=asked.renews)
 
-    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         self.tables.reservations.give_back(session.id, returned.pool, returned.bytes, returned.grants)
 
     def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:

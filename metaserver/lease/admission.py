@@ -1,4 +1,4 @@
-"""Decides when the leader may carry out a request, given the leases that mounts hold.
+"""Decides when the leader may execute a request, given the leases that mounts hold.
 
 - A request waits until other sessions have returned the directories in its footprint (invariant L1).
 - A change also waits for the leaseholders whose headroom below a quota it may need (headroom.py).
@@ -112,10 +112,10 @@ class Admission:
         has waited for reports already."""
         table, message = self._table, getattr(request, kind)
         sums_up = _sums_up(stream, kind, message)
-        if not (kind in footprint.FIELDS or kind in ("resolve", "await_heard") or sums_up):
+        if not (kind in footprint.FIELDS or kind in ("resolve", "await_acknowledged") or sums_up):
             return False
         # Renewals go first, or new reservations would take the quota of data that a mount has accepted.
-        grace = [] if kind == "reserve_room" and message.renews else table.grace(stream.volume, stream.session)
+        grace = [] if kind == "reserve_quota" and message.renews else table.grace(stream.volume, stream.session)
         # One kind of obstacle at a time: the request asks again after each wait, because the leases change meanwhile. Reports
         # are awaited only once, or busy leaseholders would hold the request back forever.
         wanted = grace or self._in_the_way(stream.session, kind, message)
@@ -153,7 +153,7 @@ class Admission:
         if kind not in footprint.FIELDS:
             return []
         reached = footprint.parents(kind, message)
-        with contextlib.suppress(CorruptState):  # the request itself meets the damage, and reports it
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             reached += [one.ino for one in footprint.entries(self._txn, kind, message)]
             for inode in self._inodes(kind, message):
                 reached += self._table.covering(inode)
@@ -186,7 +186,7 @@ class Admission:
         """The leaseholders from whose subtrees a rename takes a directory. Their journals would be refused afterwards."""
         moves = [(rename.parent, rename.name, rename.parent2), (rename.parent2, rename.name2, rename.parent)]
         found: list[int] = []
-        with contextlib.suppress(CorruptState):  # the request itself meets the damage
+        with contextlib.suppress(CorruptState):  # applying the request will report the corruption
             for source, name, target in moves[: 2 if rename.flags & RENAME_EXCHANGE else 1]:
                 entry = directory.find(self._txn, source, name[: NAME_MAX + 1])
                 subtrees = self._table.subtrees(volume) if entry is not None and entry.type == DIRECTORY_TYPE else {}
@@ -255,7 +255,7 @@ class Admission:
         a chown races with another change of the inode."""
         if kind in _COPYING_TREES:
             return True
-        if not request.after and any(inode_creation.is_leased(self._txn, session, ino) for ino in named):
+        if not request.after and any(inode_creation.is_allocated(self._txn, session, ino) for ino in named):
             return True
         rivals = self._named if is_chown else self._assigned
         return kind not in footprint.NEUTRAL and not rivals.keys().isdisjoint(named)
@@ -315,7 +315,7 @@ class Admission:
         """footprint.written, and the file of an append that does not merge with another mount's write."""
         message = getattr(request, kind)
         if kind == "commit_slices" and message.append and not self._others_change(session, [message.ino]):
-            with contextlib.suppress(CorruptState):  # the change itself meets the damage
+            with contextlib.suppress(CorruptState):  # applying the change will report the corruption
                 file = footprint.find(self._txn, message.ino)
                 return [] if file is not None and self._conflicts.is_rewritten(session, request, file) else [message.ino]
         return footprint.written(kind, message)
@@ -324,7 +324,7 @@ class Admission:
         """Whether a leaseholder may have opened this inode: it exists for the session, or is still in the journal."""
         inode = footprint.find(self._txn, ino)
         if inode is None:
-            return inode_creation.is_leased(self._txn, stream.session, ino)
+            return inode_creation.is_allocated(self._txn, stream.session, ino)
         return inode.volume == stream.volume if stream.guard is None else stream.guard.sees(inode)
 
     # --- changes in progress ---

@@ -17,11 +17,11 @@ from keelfs.core import machine
 from keelfs.core.declaration import Does
 from keelfs.core.entry import (
     ROOT,
+    AllocateIds,
     Clone,
     CommitSlices,
     CreateFiles,
     Item,
-    LeaseIds,
     MkDir,
     Op,
     Result,
@@ -42,7 +42,7 @@ from keelfs.metaserver.serving import read_only
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import changes_data
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED, Ending
 from keelfs.metaserver.session.lock_counts import LockCounts, too_many_locks
 from keelfs.metaserver.session.open_files import too_many_open
@@ -197,7 +197,7 @@ class LoggedChanges:
             refusal = too_many_open() if self.queries.open_files.is_full(item.session, leased=item.at_ns != 0) else None
         elif type(op) is SetLock and op.type != F_UNLCK:
             refusal = too_many_locks() if self.locks.is_full(item.session) else None
-        elif type(op) is LeaseIds:
+        elif type(op) is AllocateIds:
             refusal = stream.budget.take_numbers(op.count)
         elif type(op) in _ADD_SLICES and not item.at_ns:
             slices = len(op.slices) if type(op) is CommitSlices else len(op.files) if type(op) is CreateFiles else 1
@@ -221,8 +221,8 @@ class LoggedChanges:
             raw = wire.without_padding(request, kind)
             weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
         done = partial(self._answer, stream, request.id, item, weight)
-        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).room:
-            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.room)
+        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).reserved_bytes:
+            self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
         stream.lane.begin_write(weight)
         if type(op) is Clone:
@@ -247,11 +247,11 @@ class LoggedChanges:
         self.admission.end(item.session, item.seq, outcome)
         if outcome.errno == errno.ESTALE and stream.ending is not None:
             return  # the session has expired first; the client sends the change again when it has woken the session
-        if not self.acknowledgements.is_unheard(item.session, item.seq):
+        if not self.acknowledgements.is_unacknowledged(item.session, item.seq):
             self._return_result(stream, request_id, item, outcome)
         elif changes_data(item.op):
             self._return_result(stream, request_id, item, outcome)
-            stream.frame.responses[-1].unheard = True
+            stream.frame.responses[-1].unacknowledged = True
         else:
 
             def acknowledged() -> None:
@@ -262,7 +262,7 @@ class LoggedChanges:
             self.acknowledgements.answer(item.session, item.seq, acknowledged)
 
     def _return_result(self, stream: Stream, request_id: int, item: Item, result: Result) -> None:
-        if stream.ending is not None and type(item.op) is LeaseIds:
+        if stream.ending is not None and type(item.op) is AllocateIds:
             return  # the numbers may need a new data key, so the client must attach and ask again
         if item.at_ns and result.inode is not None:  # the mount has computed the rest itself
             stream.frame.responses.add(id=request_id, attr=wire.encode_attr(result.inode))

@@ -71,14 +71,14 @@ class Authority:
     def require_openable(self, inode: Inode) -> None:
         """Raise FsError if the inode is being removed."""
 
-    def claim_deletes(self, session: LiveSession, limit: int) -> list[reads.Doomed]:
+    def take_deletes(self, session: LiveSession, limit: int) -> list[reads.PendingDeletion]:
         return []
 
-    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveRoom) -> tuple[int, int]:
+    def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
         """See Reservations.reserve."""
         return 0, 0
 
-    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnRoom) -> None:
+    def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
         """See Reservations.give_back."""
 
     def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
@@ -337,11 +337,11 @@ def _list_changed(query: Queries, session: LiveSession, stream: Stream, r: meta_
     stream.account(response.ByteSize())
 
 
-def _claim_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    taken = query.authority.claim_deletes(session, r.claim_deletes.limit)
+def _take_deletes(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    taken = query.authority.take_deletes(session, r.take_deletes.limit)
     response = stream.frame.responses.add(id=r.id)
     for slice_ in taken:
-        response.doomed.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
+        response.pending_deletions.add(slice=slice_.slice, size=slice_.size, volume_id=slice_.volume)
     stream.account(24 * len(taken))
 
 
@@ -381,16 +381,16 @@ def _lock_wait(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2
     stream.frame.responses.add(id=r.id, count=int(waits))
 
 
-def _reserve_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    m = r.reserve_room
+def _reserve_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    m = r.reserve_quota
     _require_writable(query, m.ino)
     inode = _own(session, reads.getattr(query.txn, m.ino))
     pool, granted = query.authority.reserve(session, inode, m)
     stream.frame.responses.add(id=r.id, first=pool, count=granted)
 
 
-def _return_room(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
-    query.authority.give_back(session, r.return_room)
+def _return_quota(query: Queries, session: LiveSession, stream: Stream, r: meta_pb2.Request) -> None:
+    query.authority.give_back(session, r.return_quota)
     stream.frame.responses.add(id=r.id)
 
 
@@ -427,9 +427,9 @@ def _object_request(query: Queries, session: LiveSession, stream: Stream, r: met
     query.objects.begin(stream, r, partial(query.damaged, session))
 
 
-#: The function for each read has its name. requests.py answers `await_heard`, which reads no state.
+#: The function for each read has its name. requests.py answers `await_acknowledged`, which reads no state.
 QUERIES: Final[dict[str, Callable[[Queries, LiveSession, Stream, meta_pb2.Request], None]]] = {
     kind: _object_request if kind in object_requests.ANSWERS else globals()[f"_{kind}"]
     for kind in READS
-    if kind != "await_heard"
+    if kind != "await_acknowledged"
 }

@@ -50,17 +50,17 @@ class Budget:
         """The identity's budget first, and this one last."""
         return (*self.above, self)
 
-    def has_room(self, used: Callable[[Budget], int], most: int) -> bool:
+    def has_capacity(self, used: Callable[[Budget], int], most: int) -> bool:
         """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
         identity, *parts = self.levels
         free = most - used(identity)
         return free > 0 and all(map(leaves_reserve, map(used, reversed(parts)), (free, free), reserves(most)))
 
     def take_numbers(self, count: int) -> FsError | None:
-        """Count leased inode or slice numbers. Above the rate, returns the refusal instead."""
+        """Count allocated inode or slice numbers. Above the rate, returns the refusal instead."""
         now_s = self.share.clock()
         if not self.is_admin and any(one.numbers_until_s > now_s for one in self.levels):
-            return FsError(errno.EAGAIN, "this identity or token leases too many numbers a second; try again later")
+            return FsError(errno.EAGAIN, "this identity or token allocates too many numbers a second; try again later")
         for one, part in zip(self.levels, _NUMBERS_PARTS, strict=False):
             one.numbers_until_s = max(one.numbers_until_s, now_s - NUMBERS_CREDIT_S) + count / (NUMBERS_PER_S * part)
         return None

@@ -41,7 +41,7 @@ async def sample(peer: Peer, name: bytes, parent: int = 0) -> Sample:
     """It belongs to root, and every user may read and write it."""
     top = await mkdir(peer, name, parent)
     file = ino_of(await peer.change(mknod=pb.MkNod(parent=top, name=b"file", mode=0o100666)))
-    number = (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+    number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
     ino_of(await peer.change(commit_slices=write(file, number, SECRET)))
     ino_of(await peer.change(setxattr=pb.SetXattr(ino=file, name=b"user.a", value=SECRET)))
     link = ino_of(await peer.change(symlink=pb.SymLink(parent=top, name=b"link", target=SECRET)))
@@ -84,7 +84,7 @@ def requests_about(there: Sample, own: Sample, number: int) -> dict[str, Any]:
         "wait for a flock": pb.SetLock(ino=file, kind=1, type=1, last=2**63 - 1, wait=True),
         "unlock": pb.SetLock(ino=file, type=2, last=9),
         "take a lease": pb.AcquireLease(ino=top, entries_max=9),
-        "reserve quota": pb.ReserveRoom(ino=file, least=1, wanted=1),
+        "reserve quota": pb.ReserveQuota(ino=file, least=1, wanted=1),
         "open to append": pb.Open(ino=file, flags=os.O_WRONLY | os.O_APPEND),
         "create": pb.Create(parent=top, name=b"new", mode=0o644),
         "create an existing name": pb.Create(parent=top, name=b"file"),
@@ -129,19 +129,19 @@ def other_requests(there: Sample) -> dict[str, Any]:
     """The operations that name no inode, or skip those that they cannot use."""
     return {
         "confirm": pb.Confirm(),
-        "await": pb.AwaitHeard(seq=1),
+        "await": pb.AwaitAcknowledged(seq=1),
         "ask for a lock": pb.LockWait(seq=1),
         "cancel a lock": pb.CancelLock(seq=1),
         "ask for a clone": pb.CloneProgress(seq=1),
         "list the trash": pb.ListRemoved(),
-        "return quota": pb.ReturnRoom(pool=1),
-        "lease numbers": pb.LeaseIds(kind=1, count=1),
+        "return quota": pb.ReturnQuota(pool=1),
+        "allocate numbers": pb.AllocateIds(kind=1, count=1),
         "join a cache group": pb.JoinGroup(name="g", member=pb.GroupMember(key=bytes(32), host="::1", port=1)),
         "report the store's owner": pb.StoreOwner(),
         "probe the store": pb.ProbeStore(writing=True),
         "get URLs to upload": pb.SliceUrls(slice=1, size=1),
         "note reads": pb.NoteReads(inodes=[there.file], atime_ns=1 << 62),
-        "claim deletes": pb.ClaimDeletes(limit=9),
+        "take deletes": pb.TakeDeletes(limit=9),
         "delete a snapshot": pb.DeleteSnapshot(number=1),
         "hold a snapshot": pb.HoldSnapshot(number=1, hold="job"),
         "finish deletes": pb.FinishDeletes(slices=[1]),

@@ -90,7 +90,7 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     ticks = itertools.count()
     session = live(site, flooder)
     stream = session.stream
-    stream.lane.share.clock = lambda: session.heard_s + next(ticks) * SHARED.turn_s / 4
+    stream.lane.share.clock = lambda: session.last_contact_s + next(ticks) * SHARED.turn_s / 4
     flood = [pb.Request(id=at, getattr=pb.GetAttr(ino=flooder.root)) for at in range(2000)]
     deliver(site, flooder, flood[:1000])
     deliver(site, flooder, flood[1000:], renew=True)
@@ -121,7 +121,7 @@ async def test_a_copy_that_the_guard_refuses_gets_the_outcome_of_its_first_copy(
     fields["parent"] = admin.root  # outside the grant
     share = live(site, eve).stream.lane.share
     await until(lambda: not share.is_due)
-    share.clock = lambda: live(site, eve).heard_s  # one turn is enough for the frame
+    share.clock = lambda: live(site, eve).last_contact_s  # one turn is enough for the frame
     stream = deliver(site, eve, [first, *(pb.Request(id=number, seq=1, **change) for number in (2, 3))])
     assert (stream.in_flight, list(stream.frame.responses)) == (3, [])
     if first_is == "given up":
@@ -257,9 +257,9 @@ async def test_the_largest_stream_of_an_identity_ends(site: Site, monkeypatch: p
 async def test_numbers_and_seqs_are_limited(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.streams.NUMBERS_PER_S", 1)
     first, second, other = await site.mounted("a"), await site.client("a").peer(), await site.mounted("b")
-    lease = pb.LeaseIds(kind=2, count=wire.LEASE_MAX)
-    assert [(await one.change(lease_ids=lease)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
-    await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, lease_ids=lease))
+    allocation = pb.AllocateIds(kind=2, count=wire.ALLOCATION_MAX)
+    assert [(await one.change(allocate_ids=allocation)).errno for one in (first, second, other)] == [0, errno.EAGAIN, 0]
+    await first.send_requests(pb.Request(seq=RESULTS_MAX + 1, allocate_ids=allocation))
     assert (await first.ending())[2] == UNACKNOWLEDGED.detail
 
 
@@ -270,7 +270,7 @@ async def test_an_old_seq_with_another_operation_has_no_effect(site: Site) -> No
     ino = ino_of(await confined.create(b"f"))
     await confined.ask([pb.Request(getattr=pb.GetAttr(ino=ino))], released=[ino])
     await plain.change(rename=pb.Rename(parent=confined.root, name=b"f", parent2=plain.root, name2=b"f"))
-    await plain.change(lease_ids=pb.LeaseIds(kind=2, count=1))
+    await plain.change(allocate_ids=pb.AllocateIds(kind=2, count=1))
     await plain.change(setattr=pb.SetAttr(ino=ino, valid=1, mode=0o666))
     await other.lookup(b"f")
     other.notes.clear()

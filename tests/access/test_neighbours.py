@@ -67,7 +67,7 @@ async def recalls(holder: Intruder) -> list[int]:
     return [one.recall.ino for one in notes if one.HasField("recall")]
 
 
-# --- room ---
+# --- quota ---
 
 
 async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: Street) -> None:
@@ -77,7 +77,7 @@ async def test_a_journal_needs_a_lease_and_a_kind_that_mounts_journal(street: St
 
 
 @pytest.mark.parametrize("step", [500 * MIB, 20 * MIB])
-async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: int) -> None:
+async def test_a_journal_cannot_take_the_quota_of_another(street: Street, step: int) -> None:
     await street.limit(street.admin.root, 501 * MIB)
     await lease(street.bob, street.hostile)
     at = 0
@@ -89,7 +89,7 @@ async def test_a_journal_cannot_take_the_room_of_another(street: Street, step: i
 async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_exceed(street: Street) -> None:
     own = street.own
     await street.limit(own.top, 1000 * MIB)
-    first = (await street.hostile.ask(pb.LeaseIds(kind=ops.LEASE_SLICES, count=40))).first
+    first = (await street.hostile.ask(pb.AllocateIds(kind=ops.SLICE_IDS, count=40))).first
 
     def write(number: int, size: int) -> pb.CommitSlices:
         row = [pb.NewSlice(chunk=at, slice=first + 10 * number + at, size=size, len=size) for at in range(10)]
@@ -107,7 +107,7 @@ async def test_a_journal_adds_at_most_its_window_to_a_quota_that_snapshots_excee
 
 
 @pytest.mark.parametrize("way", ["unreserved", "beyond the window", "chown"])
-async def test_a_journal_cannot_take_the_room_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
+async def test_a_journal_cannot_take_the_quota_that_another_has_reserved_for_a_user(street: Street, way: str) -> None:
     eve, own = street.hostile, street.own
     ino_of(await street.admin.change(fallocate=pb.Fallocate(ino=own.file, length=450 * MIB)))
     await street.site.apply(ops.SetQuota(street.admin.attached.volume_id, ops.QUOTA_USER, 7, Limits(bytes=500 * MIB)))
@@ -198,7 +198,7 @@ async def test_the_quota_bounds_a_removed_file(street: Street) -> None:
 async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: Street) -> None:
     eve, store, now_ns = street.hostile, street.site.server.store, time.time_ns()
     steady_ns = machine.last_time(store)
-    number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
     ino_of(await eve.ask(pb.CommitSlices(ino=street.own.file, slices=[pb.NewSlice(slice=number, size=9, len=9)])))
     await lease(eve)
     for change in (
@@ -207,7 +207,7 @@ async def test_the_trash_and_the_delete_queue_use_the_time_of_the_entry(street: 
     ):
         ino_of(await eve.ask(change, at_ns=now_ns - 23 * HOUR_NS))
     assert [len(trash.due(store, eve.attached.volume_id, steady_ns + hours * HOUR_NS, 9)) for hours in (23, 26)] == [0, 1]
-    assert [one.queued_ns >= steady_ns for one in reads.doomed(store)] == [True]
+    assert [one.queued_ns >= steady_ns for one in reads.pending_deletions(store)] == [True]
 
 
 # --- recalls and reports ---

@@ -15,11 +15,11 @@ import pytest
 from keelfs.core import entry as ops
 from keelfs.core import invariants
 from keelfs.core.ops import snapshot
-from keelfs.core.reads import Doomed
+from keelfs.core.reads import PendingDeletion
 from keelfs.core.snapshots import catalog
 from keelfs.metaserver.background import schedules
 from keelfs.metaserver.serving import changes, cold_requests
-from keelfs.metaserver.session import delete_leases
+from keelfs.metaserver.session import delete_assignments
 from keelfs.metaserver.session.endings import UNACKNOWLEDGED
 from keelfs.metaserver.store import prefetcher
 from keelfs.metaserver.store.layered import LayeredStore
@@ -84,7 +84,7 @@ async def test_the_streams_of_an_identity_divide_its_results(site: Site, monkeyp
     monkeypatch.setattr(changes, "IDENTITY_RESULTS_MAX", 40_000)
     greedy, modest = await tenants(site)
     await site.client("greedy").peer(subdir=b"greedy")
-    assert not (await modest.change(seq=30_000, lease_ids=pb.LeaseIds(kind=2, count=1))).errno
+    assert not (await modest.change(seq=30_000, allocate_ids=pb.AllocateIds(kind=2, count=1))).errno
     await greedy.send_requests(pb.Request(seq=30_000, cancel_lock={}))
     assert (await greedy.ending())[2] == UNACKNOWLEDGED.detail
 
@@ -102,25 +102,25 @@ async def test_more_streams_get_no_more_turns_at_the_disk(tmp_path: Path, monkey
 
 
 async def test_a_full_delete_queue_stops_only_those_that_delete_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(delete_leases, "RESERVE_MAX", 1)
-    monkeypatch.setattr(delete_leases, "IDENTITY_CLAIMED_MAX", 2)
+    monkeypatch.setattr(delete_assignments, "RESERVE_MAX", 1)
+    monkeypatch.setattr(delete_assignments, "IDENTITY_ASSIGNED_MAX", 2)
     greedy, modest = await tenants(site)
     volume, deletes = greedy.attached.volume_id, site.server.leader_state.background.deletes
     await site.apply(ops.SetVolume(volume, '{"capacity_bytes": 1048576}'))
-    queue = [Doomed(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
+    queue = [PendingDeletion(1 << 40 | number, 1, volume, -1) for number in range(40_000)]
     monkeypatch.setattr(deletes._queue, "to_delete", lambda after: (one for one in queue if one.slice > after))  # noqa: SLF001
     for _ in range(10):
         deletes.announce(())
 
     async def writes(peer: Peer) -> int:
-        number = (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=1))).first
+        number = (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first
         ino = ino_of(await peer.create(b"%d" % number))
         return (await peer.change(commit_slices=write(ino, number, b"x"))).errno
 
     assert [await writes(greedy), await writes(greedy)] == [0, errno.ENOSPC]
-    assert len((await greedy.read(claim_deletes={})).doomed) == 2
+    assert len((await greedy.read(take_deletes={})).pending_deletions) == 2
     for _ in range(3):
         assert not await writes(modest)
-        claimed = (await modest.read(claim_deletes=pb.ClaimDeletes(limit=1))).doomed
-        assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[claimed[0].slice]))).errno
+        assigned = (await modest.read(take_deletes=pb.TakeDeletes(limit=1))).pending_deletions
+        assert not (await modest.change(finish_deletes=pb.FinishDeletes(slices=[assigned[0].slice]))).errno
     assert await writes(greedy) == errno.ENOSPC

@@ -60,7 +60,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 async def assert_out_of_reach(scene: Scene, eve: Intruder, there: Sample) -> None:
     """Each request gets the same answer as for inodes that do not exist, and changes nothing."""
-    number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+    number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
     before, ways = state(scene.site), requests_about(there, scene.own, number)
     assert len(ways) >= 60
     for what, missing in requests_about(MISSING, scene.own, number).items():
@@ -108,7 +108,7 @@ async def test_a_tree_that_it_has_used_before(scene: Scene, how: str) -> None:
 
 
 async def test_a_number_that_another_session_is_about_to_use(scene: Scene) -> None:
-    ino = (await scene.admin.change(lease_ids=pb.LeaseIds(kind=1, count=1))).first
+    ino = (await scene.admin.change(allocate_ids=pb.AllocateIds(kind=1, count=1))).first
     async with scene.eve() as eve:
         index = scene.site.server.store.index_applied
         assert (await eve.ask(pb.Link(ino=ino, parent=scene.own.top, name=b"new"))).errno == errno.ENOENT
@@ -196,7 +196,7 @@ async def test_a_cached_file_can_be_opened_until_its_move_is_acknowledged_and_no
         await until(lambda: scene.site.server.leader_state.tables.acknowledgements.unfinished)
         assert (await eve.ask(pb.Open(ino=scene.other.file))).errno == errno.ENOENT
         ino_of(await eve.ask(pb.Open(ino=scene.own.file)))
-        eve.send(released=[scene.own.file], heard=2**32)
+        eve.send(released=[scene.own.file], acknowledged=2**32)
         await moving
         assert (await eve.ask(pb.Open(ino=scene.own.file))).errno == errno.ENOENT
 
@@ -279,20 +279,20 @@ async def test_posing_as_a_mirror(scene: Scene) -> None:
 async def test_slices_of_others(scene: Scene) -> None:
     await scene.site.admin.make_volume("other")
     peer = await scene.site.admin.peer(volume="other")
-    file, doomed = ino_of(await peer.create(b"f")), (await peer.change(lease_ids=pb.LeaseIds(kind=2, count=2))).first
-    for number in (doomed, doomed + 1):
+    file, deleted = ino_of(await peer.create(b"f")), (await peer.change(allocate_ids=pb.AllocateIds(kind=2, count=2))).first
+    for number in (deleted, deleted + 1):
         ino_of(await peer.change(commit_slices=pb.CommitSlices(ino=file, slices=[pb.NewSlice(slice=number, size=6, len=6)])))
     inline = reads.read_slices(scene.site.server.store, scene.other.file, 0, 1).chunks[0][0].slice
     async with scene.eve() as eve:
-        await eve.ask(pb.LeaseIds(kind=2, count=1))
+        await eve.ask(pb.AllocateIds(kind=2, count=1))
         before = state(scene.site)
-        assert keys.doomed(doomed) in before
-        for number in (doomed, doomed + 1, inline):
+        assert keys.pending_deletion(deleted) in before
+        for number in (deleted, deleted + 1, inline):
             for more in ({}, {"joins": True}, {"data": b"stolen"}):
                 stolen = pb.CommitSlices(ino=scene.own.file, slices=[pb.NewSlice(slice=number, size=6, len=6, **more)])
                 assert (await eve.ask(stolen)).errno == errno.EINVAL
-        assert not (await eve.ask(pb.ClaimDeletes(limit=9))).doomed
-        assert not (await eve.ask(pb.FinishDeletes(slices=[doomed]))).count
+        assert not (await eve.ask(pb.TakeDeletes(limit=9))).pending_deletions
+        assert not (await eve.ask(pb.FinishDeletes(slices=[deleted]))).count
         assert state(scene.site) == before
 
 
@@ -332,7 +332,7 @@ async def test_its_leases_are_recalled_before_a_directory_above_them_is_moved_ou
 # --- through notifications ---
 
 
-async def heard(eve: Intruder) -> list[pb.Notification]:
+async def notifications(eve: Intruder) -> list[pb.Notification]:
     await eve.ask(pb.Confirm())
     notes, eve.notes = eve.notes, []
     return notes
@@ -344,14 +344,14 @@ async def test_changes_outside_are_not_announced(scene: Scene) -> None:
         await eve.ask(pb.ReadDir(ino=scene.own.dir))
         ino_of(await scene.admin.change(link=pb.Link(ino=scene.other.file, parent=scene.other.top, name=b"second")))
         await sample(scene.admin, SECRET)
-        assert await heard(eve) == []
+        assert await notifications(eve) == []
         await scene.move(scene.own.top, b"dir", scene.other.top, SECRET)
         await sample(scene.admin, SECRET, scene.own.dir)
-        notes = await heard(eve)
+        notes = await notifications(eve)
         assert {note.inval_entry.name for note in notes} == {b"", b"dir"}
         assert scene.own.dir in [note.inval_directory.ino for note in notes], "its listing would be stale if it came back"
         await sample(scene.admin, b"later", scene.own.dir)
-        assert await heard(eve) == []
+        assert await notifications(eve) == []
 
 
 async def test_too_many_watches_do_not_subscribe_to_the_whole_volume(scene: Scene) -> None:
@@ -372,7 +372,7 @@ async def test_claiming_to_be_root_or_to_be_checked_already(scene: Scene, terms:
     public = ("look up", "resolve", "stat", "read a link", "list xattrs", "unlock", "create an existing name")
     public += ("list snapshots",)  # as in `.snapshots`, which needs only the right to enter the directory
     async with scene.eve(leases=True, acknowledges=True) as eve:
-        number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
         before = state(scene.site)
         for uid in (0, 1000):
             for what, message in requests_about(there, scene.own, number).items():
@@ -397,7 +397,7 @@ async def test_the_server_replaces_the_user_and_clears_set_id_bits(scene: Scene)
             pb.SetXattr(ino=made.ino, name=b"security.capability"),
         ):
             assert (await eve.ask(message)).errno == errno.EPERM, message
-        number = (await eve.ask(pb.LeaseIds(kind=2, count=1))).first
+        number = (await eve.ask(pb.AllocateIds(kind=2, count=1))).first
         for message in (write(file, number, b"bad"), pb.SetAttr(ino=file, valid=SetAttrValid.SIZE, size=1)):
             await scene.chmod(file, 0o4777)
             ino_of(await eve.ask(message))
@@ -411,7 +411,7 @@ async def test_overwriting_a_file_with_the_append_flag(scene: Scene) -> None:
         ino_of(await scene.admin.change(setattr=pb.SetAttr(ino=own.file, valid=SetAttrValid.UID, uid=1000)))
         ino_of(await scene.admin.change(set_flags=pb.SetFlags(ino=own.file, flags=0x20)))
         source = await sample(scene.admin, b"source", own.top)
-        ways = requests_about(own, source, (await eve.ask(pb.LeaseIds(kind=2, count=1))).first)
+        ways = requests_about(own, source, (await eve.ask(pb.AllocateIds(kind=2, count=1))).first)
         for what in ("overwrite", "truncate", "chattr", "punch a hole", "copy_file_range to there", "compact", "repack"):
             assert (await eve.ask(ways[what])).errno == errno.EPERM, what
         assert not (await eve.ask(ways["append"])).errno
@@ -421,7 +421,7 @@ async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
     await scene.site.grant("eve", path=b"home", **AS_USER)
     closed = await mkdir(scene.admin, b"closed", scene.own.top, 0o755)
     async with scene.eve() as eve:
-        ino, number = [(await eve.ask(pb.LeaseIds(kind=kind, count=1))).first for kind in (1, 2)]
+        ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=1))).first for kind in (1, 2)]
         file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
         refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
         for fields, code in refused:
@@ -449,7 +449,7 @@ async def test_what_its_user_may_not_read(scene: Scene) -> None:
         assert (await eve.ask(pb.ResolvePath(**{"from": top}, path=b"private/below"))).errno == errno.EACCES
         await eve.ask(pb.Lookup(parent=scene.own.dir, name=b"none"))
         await mkdir(scene.admin, SECRET, scene.own.dir)
-        assert {note.inval_entry.name for note in await heard(eve)} == {b""}
+        assert {note.inval_entry.name for note in await notifications(eve)} == {b""}
     for path in (b"home/private/below", b"home/private/none"):
         async with scene.eve(subdir=path) as eve:
             assert (await eve.ended()).code == pb.End.PERMISSION_DENIED

@@ -16,7 +16,7 @@ from keelfs.admin.backup.source import Source
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
-from keelfs.core.entry import LEASE_SLICES
+from keelfs.core.entry import SLICE_IDS
 from keelfs.metaserver.backup.archive import Archive, Earlier, archives_in
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
@@ -43,9 +43,9 @@ async def back_up(site: Harness) -> str:
     return (await ask(site, lambda client: client.run_backup("vol"))).name
 
 
-async def claimed(peer: Peer) -> list[int]:
+async def deletable(peer: Peer) -> list[int]:
     """The slices that a mount may delete now."""
-    return [one.slice for one in (await peer.read(claim_deletes=pb.ClaimDeletes(limit=10))).doomed]
+    return [one.slice for one in (await peer.read(take_deletes=pb.TakeDeletes(limit=10))).pending_deletions]
 
 
 async def remove(peer: Peer, number: int) -> None:
@@ -85,7 +85,7 @@ class Bucket:
     async def set_up(self, site: Harness, **settings: Any) -> None:
         await site.make_volume(store=self.store.url, **settings)
         await ask(site, lambda client: client.set_backups(self.store.url, KEY))
-        await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol")))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
 
     @asynccontextmanager
     async def served(self, data: Path, **config: Any) -> AsyncIterator[Harness]:
@@ -99,7 +99,7 @@ class Bucket:
     async def write(self, peer: Peer, number: int) -> int:
         """Create a closed file with one object, and return its slice."""
         ino = ino_of(await peer.create(b"file-%d" % number))
-        first = (await peer.change(lease_ids=pb.LeaseIds(kind=LEASE_SLICES, count=1))).first
+        first = (await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=1))).first
         self.store.put(object_key("vol", first, 0, _SIZE), [bytes(_STORED)])
         piece = pb.NewSlice(slice=first, size=_SIZE, len=_SIZE)
         assert not (await peer.change(commit_slices=pb.CommitSlices(ino=ino, slices=[piece]))).errno

@@ -38,7 +38,7 @@ from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import changelog_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.errors import ReplicationError
-from tests.backup.archived import KEY, Bucket, ask, back_up, claimed, files_in, flush, remove
+from tests.backup.archived import KEY, Bucket, ask, back_up, deletable, files_in, flush, remove
 from tests.metaserver.mirrored import copied, promote
 from tests.metaserver.stream_peer import Harness, Peer
 from tests.waiting import DEADLINE_S, until
@@ -350,18 +350,18 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         number = await bucket.write(peer := await site.peer(), 1)
         await bucket.write(peer, 2)
         await remove(peer, 1)
-        await until(lambda: any(reads.doomed(site.server.store, 0)), "a slice in the delete queue")
+        await until(lambda: any(reads.pending_deletions(site.server.store, 0)), "a slice in the delete queue")
         index = site.server.store.index_applied
         await until(lambda: any(one.last >= index for one in bucket.archive.segments(1)), "the log to reach the store")
         status = await ask(site, lambda client: client.status())
         group = protection.of_status(status)
         assert group is not None
         assert [one.server_loss_text for one in protection.of_volumes(group)] == ["perhaps everything"]
-        assert (status.backup.has_state, bucket.archive.bases(), await claimed(peer)) == (False, [], [])
+        assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
         slow.end()
         await bucket.has_all(site)
         assert (await ask(site, lambda client: client.status())).backup.has_state
-        assert (await until(lambda: claimed(peer)), len(bucket.archive.bases())) == ([number], 1)
+        assert (await until(lambda: deletable(peer)), len(bucket.archive.bases())) == ([number], 1)
 
 
 async def test_a_first_base_does_not_start_over_when_an_upload_of_the_log_fails(
@@ -503,7 +503,7 @@ async def test_a_restore_keeps_the_data_of_the_other_backups_that_the_store_name
     async with bucket.served(tmp_path / "lost") as site:
         await fill(bucket, site, 1)
         await ask(site, lambda client: client.set_backups(other.store.url, KEY))
-        await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol")))
+        await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol")))
         number = await bucket.write(await site.peer(), 2)
         await flush(site)
     shutil.rmtree(bucket.file("ended"))  # as if that store had been away

@@ -107,8 +107,8 @@ class Load(Run):
         self.random = random.Random(seed)
         self.world = _Mount(group, name, seed % 2)
         self.copies, self.done, self.written, self.queued = {}, Counter(), set(), {}
-        leased = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000))
-        self.slices = iter(range(leased.first, leased.first + leased.count))
+        allocated = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000))
+        self.slices = iter(range(allocated.first, allocated.first + allocated.count))
 
     def numbers(self, prefix: bytes) -> tuple[Any, ...]:
         txn = self.world.txn
@@ -173,11 +173,11 @@ class Cluster:
 
     def source(self, group: Group) -> Source:
         async def log(op: e.Op) -> Result:
-            return self._carry_out(op, lambda: self._log(group, op))
+            return self._execute(op, lambda: self._log(group, op))
 
         async def send(number: int, step: Step) -> Answer:
             self.sent.append((number, step))
-            return Answer(self._carry_out(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
+            return Answer(self._execute(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
 
         def mirrored_ns() -> int | None:
             return self.mirrored_ns
@@ -197,7 +197,7 @@ class Cluster:
             AsyncMock(),
         )
 
-    def _carry_out(self, op: e.Op, effect: Callable[[], Result]) -> Result:
+    def _execute(self, op: e.Op, effect: Callable[[], Result]) -> Result:
         self.count += 1
         assert self.count < 5000, "the move does not end"
         self._go_on()
@@ -220,7 +220,7 @@ class Cluster:
             step = replace(step, owner_in=f"id{number}")
             if step.step == Receive.RELEASE and (place := catalog.local_place(target.txn, "vol")) is not None:
                 for group in self.groups.values():
-                    group.serve(place.op("vol", How.CLAIM))
+                    group.serve(place.op("vol", How.REGISTER))
         result = target.serve(step)
         if result.first:
             if len({group.now_ns for group in self.groups.values()}) == 1:
@@ -247,7 +247,9 @@ class Cluster:
     def check(self) -> None:
         owner = self.owner
         for group in self.groups.values():
-            if moves.may_delete(group.txn, self.volume) and any(one.volume == self.volume for one in reads.doomed(group.txn)):
+            if moves.may_delete(group.txn, self.volume) and any(
+                one.volume == self.volume for one in reads.pending_deletions(group.txn)
+            ):
                 assert group is owner, "a group deletes the objects of a volume that it does not own (V5)"
             if group is not owner and self.move_in(owner).phase is not Phase.ARRIVING:
                 assert catalog.home(group.txn, "vol") == owner.number or not self._knows_owner(group, owner)

@@ -22,7 +22,7 @@ class Log:
         self.world = World()
         made = self.world.inode_of(e.Create(self.world.root, b"log", 0o644, 0, True, ROOT))
         self.ino: Ino = made.ino
-        self.next = self.world.do(e.LeaseIds(e.LEASE_SLICES, 4096)).first
+        self.next = self.world.do(e.AllocateIds(e.SLICE_IDS, 4096)).first
 
     def slice(self, at: int, length: int, data: bytes = b"") -> e.NewSlice:
         self.next += 1
@@ -75,9 +75,9 @@ def test_a_slice_that_a_chunks_end_divides_has_two_owners(log: Log, inline: bool
     assert further_owners(log.world.txn, new.slice) == 1
     assert invariants.check(log.world.txn) == []
     log.grow(CHUNK_BYTES)
-    assert (further_owners(log.world.txn, new.slice), list(reads.doomed(log.world.txn))) == (0, [])
+    assert (further_owners(log.world.txn, new.slice), list(reads.pending_deletions(log.world.txn))) == (0, [])
     log.grow(0)
-    assert [one.slice for one in reads.doomed(log.world.txn)] == ([] if inline else [new.slice])
+    assert [one.slice for one in reads.pending_deletions(log.world.txn)] == ([] if inline else [new.slice])
     assert invariants.check(log.world.txn) == []
 
 

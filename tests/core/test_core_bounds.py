@@ -77,15 +77,15 @@ def test_a_limit_of_bytes_implies_one_of_inodes() -> None:
     top = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
     assert not world.serve(e.SetQuota(world.volume, e.QUOTA_DIRECTORY, top.ino, Limits(bytes=4096))).errno
     assert quotas.gauges(world.txn, top)[1].total == INODES_FREE + 1
-    for parent, room, refusal in ((top.ino, INODES_FREE + 1, errno.EDQUOT), (world.root, 7, errno.ENOSPC)):
-        items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(room + 1)]
-        assert [one.errno for one in world.apply(*items)] == [0] * room + [refusal]
+    for parent, capacity, refusal in ((top.ino, INODES_FREE + 1, errno.EDQUOT), (world.root, 7, errno.ENOSPC)):
+        items = [Item(world.session, 0, 0, e.Create(parent, b"%d" % n, 0o644, 0, True, ROOT)) for n in range(capacity + 1)]
+        assert [one.errno for one in world.apply(*items)] == [0] * capacity + [refusal]
     assert invariants.check(world.txn) == []
 
 
 def scatter(world: World, ino: Ino, count: int, *, chunk: int = 0, start: int = 0, each: int = 1) -> int:
     """Write `count` single bytes with holes between them, `each` from one slice. Returns the first errno."""
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, count)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, count)).first
     pieces = [e.NewSlice(chunk, 2 * (start + n), first + n // each, each, n % each, 1) for n in range(count)]
     errors = [world.do(e.CommitSlices(ino, tuple(pieces[at : at + 1024]), 0, False)).errno for at in range(0, count, 1024)]
     return max(errors)
@@ -97,7 +97,7 @@ def truncate(ino: Ino, size: int) -> e.SetAttr:
 
 def test_inline_data_that_a_truncation_leaves_whole_is_charged() -> None:
     world = World('{"capacity_bytes": 1048576}')
-    first = world.do(e.LeaseIds(e.LEASE_SLICES, 20)).first
+    first = world.do(e.AllocateIds(e.SLICE_IDS, 20)).first
     for n in range(20):
         ino = create(world, b"%d" % n)
         world.do(
@@ -156,7 +156,7 @@ def test_a_step_of_deletion_is_bounded_however_many_large_files_it_meets(how: st
     ]
     for steps in range(1, 4):
         assert not world.serve(step).errno
-        assert len(list(world.txn.scan(keys.DOOMED))) == 1400 * steps
+        assert len(list(world.txn.scan(keys.DELETE_QUEUE))) == 1400 * steps
     assert invariants.check(world.txn) == []
 
 

@@ -65,7 +65,7 @@ class Clones(RuleBasedStateMachine):
     @initialize()
     def start(self) -> None:
         self.world = World()
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 100_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 100_000)).first
         self.made = 0
         self.deleted: set[int] = set()  # slices whose objects are gone
         self.clones: list[tuple[StagedClone, list[Any], int]] = []
@@ -191,7 +191,7 @@ class Clones(RuleBasedStateMachine):
     def delete_objects(self) -> None:
         """What the leader gives to clients: nothing that was queued since a clone under way looked."""
         before_ns = min((as_of_ns for _, _, as_of_ns in self.clones), default=2**63)
-        due = tuple([one.slice for one in reads.doomed(self.world.txn) if one.queued_ns < before_ns])
+        due = tuple([one.slice for one in reads.pending_deletions(self.world.txn) if one.queued_ns < before_ns])
         if due:
             self.deleted.update(due)
             assert self.world.serve(e.FinishDeletes(due)).count == len(due)
@@ -297,7 +297,7 @@ def with_files(count: int) -> World:
     """Files in /d, each with a slice in each of three chunks."""
     world = World()
     parent = world.inode_of(e.MkDir(world.root, b"d", 0o755, 0, ROOT))
-    number = world.do(e.LeaseIds(e.LEASE_SLICES, 1000)).first
+    number = world.do(e.AllocateIds(e.SLICE_IDS, 1000)).first
     for n in range(count):
         made = world.inode_of(e.Create(parent.ino, b"f%d" % n, 0o644, 0, True, ROOT))
         pieces = tuple([e.NewSlice(chunk, 0, number + 3 * n + chunk, UNIT, 0, UNIT) for chunk in range(3)])
@@ -328,7 +328,7 @@ def test_a_large_file_of_an_unfinished_clone_goes_in_steps(monkeypatch: pytest.M
             pass
         assert clone.drop(9) >= 1
         assert invariants.check(world.txn) == []
-        assert not list(reads.doomed(world.txn))
+        assert not list(reads.pending_deletions(world.txn))
         assert not list(world.txn.scan(keys.SLICE_REFS))
 
 

@@ -26,7 +26,7 @@ class File:
 
     def __init__(self) -> None:
         self.world = World()
-        self.first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 20_000)).first
+        self.first = self.world.do(e.AllocateIds(e.SLICE_IDS, 20_000)).first
         inode = self.world.inode_of(e.Create(self.world.root, b"f", 0o644, 0, False, ROOT))
         self.ino = inode.ino
         slices = (
@@ -60,7 +60,7 @@ def test_only_the_place_of_the_bytes_changes() -> None:
         Extent(40, 5, file.new, 20, 25, False),
     ]
     assert reads.getattr(file.world.txn, file.ino) == before
-    assert {one.slice for one in reads.doomed(file.world.txn)} == {file.first, file.first + 1}
+    assert {one.slice for one in reads.pending_deletions(file.world.txn)} == {file.first, file.first + 1}
     assert invariants.check(file.world.txn) == []
 
 

@@ -56,14 +56,14 @@ def test_every_operation_takes_numbers_of_its_own_group() -> None:
     load = codec.decode_load(world.txn.data[keys.load(loaded)])
     made = world.inode_of(e.Create(world.root, b"f", 0o644, 0, True, e.Cred(0, 0), 0))
     world.do(e.Unlink(world.root, b"f", e.Cred(0, 0)))
-    leased = {kind: world.do(e.LeaseIds(kind, 1 << 20)).first for kind in (e.LEASE_INODES, e.LEASE_SLICES)}
+    allocated = {kind: world.do(e.AllocateIds(kind, 1 << 20)).first for kind in (e.INODE_IDS, e.SLICE_IDS)}
     inodes = [keys.number_at(key) for key, _ in world.txn.scan(keys.INODE, keys.inode(made.ino + 1))]
     assert inodes, "the trash has made directories"
     taken = {
         keys.NEXT_VOLUME: [loaded],
         keys.NEXT_ORIGIN: [new for _, new in load.origins],
-        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, made.ino, *inodes, leased[e.LEASE_INODES]],
-        keys.NEXT_SLICE: [leased[e.LEASE_SLICES], leased[e.LEASE_SLICES] + (1 << 20) - 1],
+        keys.NEXT_INO: [load.first_ino, load.first_ino + load.nodes_max - 1, made.ino, *inodes, allocated[e.INODE_IDS]],
+        keys.NEXT_SLICE: [allocated[e.SLICE_IDS], allocated[e.SLICE_IDS] + (1 << 20) - 1],
         keys.NEXT_SESSION: [world.open_session()],
     }
     for key, found in taken.items():
@@ -76,19 +76,19 @@ def test_a_name_belongs_to_one_volume_and_only_a_later_move_takes_its_place() ->
     world.serve(e.JoinCatalog(1, ()))
     steps = [
         (e.SetPlace("vol", 2, 0, How.RESERVE), errno.EEXIST),  # the first group has it
-        (e.SetPlace("vol", 2, 0, How.CLAIM), errno.EEXIST),
-        (e.SetPlace("vol", 2, 1, How.CLAIM), errno.EEXIST),  # an older volume that has moved
+        (e.SetPlace("vol", 2, 0, How.REGISTER), errno.EEXIST),
+        (e.SetPlace("vol", 2, 1, How.REGISTER), errno.EEXIST),  # an older volume that has moved
         (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
         (e.SetPlace("kept", 2, 0, How.RESERVE), 0),
         (e.SetPlace("kept", 3, 0, How.RESERVE), errno.EEXIST),
-        (e.SetPlace("kept", 3, 1, How.CLAIM), errno.EEXIST),
-        (e.SetPlace("kept", 2, 1, How.CLAIM), 0),  # the newer volume was lost in this group's restore
-        (e.SetPlace("new", 2, 0, How.CLAIM), 0),
-        (e.SetPlace("new", 2, 0, How.CLAIM), 0),
-        (e.SetPlace("new", 3, 0, How.CLAIM), errno.EEXIST),
+        (e.SetPlace("kept", 3, 1, How.REGISTER), errno.EEXIST),
+        (e.SetPlace("kept", 2, 1, How.REGISTER), 0),  # the newer volume was lost in this group's restore
+        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, How.REGISTER), 0),
+        (e.SetPlace("new", 3, 0, How.REGISTER), errno.EEXIST),
         (e.CreateVolume("new", "{}", 0, 0, 0), errno.EEXIST),
-        (e.SetPlace("new", 3, 1, How.CLAIM), 0),
-        (e.SetPlace("new", 2, 0, How.CLAIM), errno.EEXIST),  # a group that was restored from before the move
+        (e.SetPlace("new", 3, 1, How.REGISTER), 0),
+        (e.SetPlace("new", 2, 0, How.REGISTER), errno.EEXIST),  # a group that was restored from before the move
         (e.SetPlace("new", 2, 0, How.RELEASE), errno.EEXIST),
         (e.SetPlace("new", 3, 1, How.RELEASE), 0),
         (e.CreateVolume("new", "{}", 0, 0, 0), 0),
@@ -103,5 +103,5 @@ def test_a_group_does_not_serve_a_volume_that_has_moved_on_without_it() -> None:
     world = World()
     assert catalog.home(world.txn, "vol") == catalog.home(world.txn, "unknown") == 1
     moved = Place(2, 1, reads.volume(world.txn, world.volume).created_ns)
-    world.serve(moved.op("vol", How.CLAIM))
+    world.serve(moved.op("vol", How.REGISTER))
     assert (catalog.home(world.txn, "vol"), catalog.place(world.txn, "vol")) == (2, moved)

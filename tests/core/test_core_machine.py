@@ -63,7 +63,7 @@ class CoreBesideModel(RuleBasedStateMachine):
     def start(self) -> None:
         self.world = World()
         self.tree = Tree(0o777, self.world.root, self.world.log[0].now_ns)
-        first = self.world.do(e.LeaseIds(e.LEASE_SLICES, 1000))
+        first = self.world.do(e.AllocateIds(e.SLICE_IDS, 1000))
         self.next_slice = first.first
 
     # --- helpers ------------------------------------------------------------------------------------------------------
@@ -263,8 +263,8 @@ class CoreBesideModel(RuleBasedStateMachine):
             for name, acl in lists:
                 if acl:
                     assert as_dict(acl_text.to_text(reads.getxattr(txn, node.ino, name))) == acl
-        doomed = {one.slice for one in reads.doomed(txn)}
-        assert not doomed & self.tree.slices()
+        pending = {one.slice for one in reads.pending_deletions(txn)}
+        assert not pending & self.tree.slices()
 
     def teardown(self) -> None:
         """The same log gives the same bytes, and a dump the same volume."""

@@ -140,7 +140,7 @@ async def test_a_restored_source_cannot_move_the_volume_a_second_time() -> None:
     assert "later move" in cluster.move_in(source).why
     assert target.keys_of(cluster.volume) == kept
     created_ns = reads.volume(source.txn, cluster.volume).created_ns
-    source.serve(e.SetPlace("vol", 2, 1, catalog.How.CLAIM, created_ns))
+    source.serve(e.SetPlace("vol", 2, 1, catalog.How.REGISTER, created_ns))
     assert [catalog.is_outdated(group.txn, cluster.volume) for group in (source, target)] == [True, False]
     assert moves.owner_id(source.txn, cluster.volume, "new") != moves.owner_id(target.txn, cluster.volume, "id2")
 
@@ -360,7 +360,7 @@ async def test_what_expires_keeps_its_age_in_a_group_with_another_steady_time(ah
     await cluster.move()
     assert not trash.due(target.txn, world.volume, target.now_ns + DAY_NS - 1, 1)
     assert trash.due(target.txn, world.volume, target.now_ns + 2 * DAY_NS, 1)
-    assert [one.queued_ns for one in reads.doomed(target.txn)] == [target.now_ns]
+    assert [one.queued_ns for one in reads.pending_deletions(target.txn)] == [target.now_ns]
     assert codec.decode_account(target.txn.data[keys.tree(world.root)]).since_ns == target.now_ns
 
 
@@ -387,11 +387,11 @@ async def test_versions_and_numbers_still_grow_after_a_move() -> None:
     cluster = Cluster(2, steps=3)
     cluster.groups[1].index, cluster.busy, world = 1_000_000, False, cluster.load.world
     for name in (b"one", b"two", b"three"):
-        old, leased = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.LeaseIds(e.LEASE_SLICES, 1))
+        old, allocated = world.inode_of(e.MkDir(world.root, name, 0o755, 0, ROOT)), world.do(e.AllocateIds(e.SLICE_IDS, 1))
         await cluster.move()
         new = world.inode_of(e.MkDir(old.ino, name, 0o755, 0, ROOT))
         assert (new.version > old.version, new.ino > old.ino) == (True, True)
-        assert world.do(e.LeaseIds(e.LEASE_SLICES, 1)).first > leased.first
+        assert world.do(e.AllocateIds(e.SLICE_IDS, 1)).first > allocated.first
     assert succession.versions_ahead(cluster.groups[2].txn) < 1_001_000
 
 
@@ -454,7 +454,10 @@ async def test_a_move_ends_although_the_name_was_reserved_at_the_source_again() 
 async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None:
     cluster = Cluster(2, steps=0)
     source, target = cluster.groups.values()
-    key, last = keys.doomed(next(cluster.load.slices)), codec.encode_doomed(1, cluster.volume, (1 << 63) - 1)
+    key, last = (
+        keys.pending_deletion(next(cluster.load.slices)),
+        codec.encode_pending_deletion(1, cluster.volume, (1 << 63) - 1),
+    )
     source.txn.put(key, last)
     target.now_ns, cluster.busy = source.now_ns + SECOND, False
     await cluster.move()
@@ -464,7 +467,7 @@ async def test_a_time_at_the_end_of_its_range_does_not_stop_the_source() -> None
 @pytest.mark.parametrize(
     ("damaged", "op"),
     [
-        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.CLAIM)),
+        (keys.place("vol"), e.SetPlace("vol", 2, 1, catalog.How.REGISTER)),
         (keys.volume_name("vol"), e.SetPlace("vol", 2, 0, catalog.How.RELEASE)),
         (keys.NEXT_ACL, e.RaiseNumbers((9,) * len(keys.FIRST_NUMBER), 0)),
     ],

@@ -1,7 +1,7 @@
 """Limits under random operations: no user ever exceeds one, and every account equals a recount.
 
 After each step every invariant is checked, I27 to I29 among them. An account may be above a limit only when it was already: the
-limit came later, or room was taken away. Several ops share an entry, as they do in a busy server.
+limit came later, or space was taken away. Several ops share an entry, as they do in a busy server.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Quotas(RuleBasedStateMachine):
     def start(self) -> None:
         self.world = World('{"capacity_bytes":65536,"capacity_inodes":14}')
         self.sessions = [self.world.session, *[self.world.open_session() for _ in range(3)]]
-        self.next_slice = self.world.do(e.LeaseIds(e.LEASE_SLICES, 10_000)).first
+        self.next_slice = self.world.do(e.AllocateIds(e.SLICE_IDS, 10_000)).first
         self.pending: list[e.Op] = []
         self.above = self.excess()
 
@@ -162,7 +162,7 @@ def test_the_accounts_of_many_ops_in_one_entry_are_those_of_one_at_a_time() -> N
         return [
             e.MkDir(root, b"d", 0o755, 0, ROOT),
             e.Create(3, b"f", 0o644, 0, True, Cred(1000, 1000)),
-            e.LeaseIds(e.LEASE_SLICES, 10),
+            e.AllocateIds(e.SLICE_IDS, 10),
             e.CommitSlices(4, (e.NewSlice(0, 0, 1, 5000, 0, 5000),), 0, False),
             e.Link(4, root, b"g", ROOT),
             e.Rename(root, b"d", root, b"e", 0, ROOT),

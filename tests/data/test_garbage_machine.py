@@ -45,10 +45,10 @@ class Garbage(RuleBasedStateMachine):
         return self.world.apply(Item(self.clients[client], 0, 0, op))[0]
 
     @rule(client=CLIENT, back=st.booleans())
-    def lease(self, client: int, back: bool) -> None:
+    def allocate(self, client: int, back: bool) -> None:
         mine = self.ranges[client]
         returned = (mine.pop(0),) if back and mine else ()
-        first = self.send(client, e.LeaseIds(e.LEASE_SLICES, RANGE, returned)).first
+        first = self.send(client, e.AllocateIds(e.SLICE_IDS, RANGE, returned)).first
         mine.append(first)
         self.given = first + RANGE - 1
 
@@ -96,7 +96,7 @@ class Garbage(RuleBasedStateMachine):
 
     @rule()
     def work_off_the_queue(self) -> None:
-        self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.doomed(self.world.txn))))
+        self.send(2, e.FinishDeletes(tuple(one.slice for one in reads.pending_deletions(self.world.txn))))
 
     def judge(self) -> Needed:
         return needed(slices_in_use.pieces(self.world.txn, self.world.index))

@@ -465,12 +465,12 @@ async def test_a_notice_that_crosses_the_goodbye_is_not_acknowledged(
     service: FakeMeta, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server refused the frame after `detach`, and the session stayed until it expired."""
-    client, heard = await connected(service, clock), []
-    client.events.in_effect.subscribe(heard.append)
+    client, seen = await connected(service, clock), []
+    client.events.in_effect.subscribe(seen.append)
     end = service.live.end
     monkeypatch.setattr(service.live, "end", lambda code: service.live.write(pb.ServerFrame(notice=1)))
     closing = asyncio.create_task(client.close())
-    await until(lambda: heard)
+    await until(lambda: seen)
     end(pb.End.OK)
     await closing
     assert service.live.frames[-1].detach
@@ -493,12 +493,12 @@ async def test_close_is_bounded_when_the_server_is_away(service: FakeMeta) -> No
 # --- numbers and slices ---
 
 
-async def test_numbers_are_leased_ahead_and_given_out_once(service: FakeMeta, client: MetaClient) -> None:
+async def test_numbers_are_allocated_ahead_and_given_out_once(service: FakeMeta, client: MetaClient) -> None:
     leases: list[pb.Request] = []
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
         leases.append(request)
-        return pb.Response(id=request.id, first=1000 * len(leases), count=request.lease_ids.count)
+        return pb.Response(id=request.id, first=1000 * len(leases), count=request.allocate_ids.count)
 
     service.answer = lease
     ranges = IdRanges(client, 2, count=10, low_water=4)
@@ -508,16 +508,16 @@ async def test_numbers_are_leased_ahead_and_given_out_once(service: FakeMeta, cl
     asked = len(leases)
     assert ranges.take() == 2006
     await until(lambda: len(leases) == asked + 1)
-    assert (leases[0].lease_ids.kind, leases[0].lease_ids.count, leases[0].seq) == (2, 10, 1)
+    assert (leases[0].allocate_ids.kind, leases[0].allocate_ids.count, leases[0].seq) == (2, 10, 1)
     ranges.clear()
     assert ranges.take() is None
 
 
 async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMeta, client: MetaClient) -> None:
-    leases: list[pb.LeaseIds] = []
+    leases: list[pb.AllocateIds] = []
 
     def lease(stream: Stream, request: pb.Request) -> pb.Response:
-        leases.append(request.lease_ids)
+        leases.append(request.allocate_ids)
         return pb.Response(id=request.id, first=1000 * len(leases), count=10)
 
     service.answer = lease
@@ -540,7 +540,7 @@ async def test_a_slice_range_goes_back_when_all_of_it_is_settled(service: FakeMe
 async def test_which_answers_say_that_nothing_changed(
     service: FakeMeta, client: MetaClient, number: int, certain: bool
 ) -> None:
-    """ESTALE is what a change gets that is sent again after its session's end; it may have been carried out before."""
+    """ESTALE is what a change gets that is sent again after its session's end; it may have been executed before."""
     service.answer = lambda stream, request: pb.Response(id=request.id, errno=number)
     with pytest.raises(FsError) as caught:
         await client.change(pb.Request(unlink=pb.Unlink(parent=1, name=b"f")))

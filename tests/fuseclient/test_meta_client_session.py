@@ -293,7 +293,7 @@ async def test_the_end_of_a_session_fails_what_waits_and_begins_anew() -> None:
 async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_one() -> None:
     session = Session(FrameLimits())
     maybe_done = session.submit(mkdir(), change=True)
-    leased = session.submit(pb.Request(lease_ids=pb.LeaseIds(kind=2, count=10)), change=True)
+    allocated = session.submit(pb.Request(allocate_ids=pb.AllocateIds(kind=2, count=10)), change=True)
     read = session.submit(getattr_of(), change=False)
     session.next_frame()
     data = session.submit(pb.Request(commit_slices=pb.CommitSlices(ino=5)), change=True)
@@ -307,13 +307,13 @@ async def test_what_does_not_need_the_session_that_is_over_is_asked_of_the_next_
     frame = frame_of(session)
     assert frame is not None
     assert [(r.id, r.seq, r.WhichOneof("op")) for r in requests_of(frame)] == [
-        (2, 1, "lease_ids"),
+        (2, 1, "allocate_ids"),
         (3, 0, "getattr"),
         (7, 2, "rename"),
     ]
     assert requests_of(frame)[2].rename.name2 == b"b"
     session.take([pb.Response(id=7), pb.Response(id=2, count=10), pb.Response(id=3)])
-    assert [(await future).id for future in (leased, read, rename)] == [2, 3, 7]
+    assert [(await future).id for future in (allocated, read, rename)] == [2, 3, 7]
     assert (session.acked_seq, session.unanswered) == (2, 0)
 
 
@@ -351,48 +351,48 @@ async def test_deadlines_fail_the_caller_and_keep_the_change() -> None:
 
 async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> None:
     waits: dict[int, asyncio.Future[None]] = {}
-    heard: list[int] = []
+    acknowledged: list[int] = []
 
     def in_effect(notifications: Sequence[pb.Notification]) -> asyncio.Future[None] | None:
         return waits.get(notifications[0].inval_inode.ino)
 
     events = SessionEvents()
     events.in_effect.subscribe(in_effect)
-    acknowledger = Acknowledger(lambda raw: heard.append(pb.ClientFrame.FromString(raw).heard), events)
+    acknowledger = Acknowledger(lambda raw: acknowledged.append(pb.ClientFrame.FromString(raw).acknowledged), events)
     waits[2], waits[3] = asyncio.Future(), asyncio.Future()
     for notice in (1, 2, 3, 4):
         acknowledger.take(pb.ServerFrame(notice=notice, notifications=[pb.Notification(inval_inode=pb.InvalInode(ino=notice))]))
-    assert heard == [1]
+    assert acknowledged == [1]
     waits[3].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert heard == [1]
+    assert acknowledged == [1]
     waits[2].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert heard == [1, 4]
+    assert acknowledged == [1, 4]
     acknowledger.close()
 
 
 @pytest.mark.parametrize("stream_ends", [False, True])
 async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_stream_is_alive(stream_ends: bool) -> None:
-    heard: list[bytes] = []
+    acknowledged: list[bytes] = []
     events, waits = SessionEvents(), [asyncio.Future[None](), asyncio.Future[None]()]
     for wait in (*waits, None):
         events.in_effect.subscribe(lambda notifications, wait=wait: wait)
-    acknowledger = Acknowledger(heard.append, events)
+    acknowledger = Acknowledger(acknowledged.append, events)
     acknowledger.take(pb.ServerFrame(notice=1))
     waits[0].set_result(None)
     for _ in range(5):
         await asyncio.sleep(0)
-    assert not heard
+    assert not acknowledged
     if stream_ends:
         acknowledger.close()
     else:
         waits[1].set_result(None)
     for _ in range(10):
         await asyncio.sleep(0)
-    assert len(heard) == (not stream_ends)
+    assert len(acknowledged) == (not stream_ends)
 
 
 def test_the_places_of_a_slice_are_not_divided() -> None:

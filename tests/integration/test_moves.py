@@ -279,7 +279,7 @@ def test_a_mirror_follows_a_move_keeps_what_it_still_shows_and_owns_the_volume_a
             client.move_volume(VOLUME, 2)
             wait_for(lambda: client.move_volume(VOLUME).phase == "arrived", "the arrival")
             (mount / "removed").unlink()
-            wait_for(lambda: client.volume(VOLUME).slices_doomed, "the delete queue")
+            wait_for(lambda: client.volume(VOLUME).slices_pending_deletion, "the delete queue")
             let_pass(6, "nothing may be deleted, though mounts are told of the queue every 2 s")
             assert len(source.objects("*_1048576")) == 2
             assert "already" in source.keelfs("volume", "move", source.url, "--abort", check=False).stderr
@@ -321,7 +321,7 @@ def test_a_source_that_is_restored_from_before_the_move_neither_serves_the_volum
         with cluster.admin() as client:
             wait_for(lambda: client.groups(at_leader=True)[1].answers, "the restored group's copy of the catalog")
             [outdated] = client.of_group(2).own_volumes()
-            store_owner.claim_at(client.of_group(2), outdated)
+            store_owner.take_ownership_at(client.of_group(2), outdated)
             assert client.of_group(2).volume(VOLUME).group == 1
         cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
         assert (cluster.mount("mnt") / "new").read_bytes() == data

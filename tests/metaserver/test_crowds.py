@@ -27,7 +27,7 @@ from keelfs.metaserver.serving import attachments, listing_pages, supervision
 from keelfs.metaserver.session import session_limits, sessions
 from keelfs.metaserver.session.acknowledgements import Acknowledgements
 from keelfs.metaserver.session.cache_interest import CacheInterest
-from keelfs.metaserver.session.delete_leases import Deletes
+from keelfs.metaserver.session.delete_assignments import Deletes
 from keelfs.metaserver.session.endings import STARTING
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.outbox import Outbox
@@ -163,7 +163,7 @@ async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
         assert interest.watchers(inode) == {one.session for one in streams[at + 1 :]}
 
 
-async def test_lanes_without_write_room_do_not_hold_up_others_and_keep_their_order() -> None:
+async def test_lanes_without_write_capacity_do_not_hold_up_others_and_keep_their_order() -> None:
     share, done = Share(float, SHARED), []
     *writers, reader = (Lane(share, Outbox(), 1, pytest.fail) for _ in range(4))
     share.writes = SHARED.writes
@@ -183,7 +183,7 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
     state = served.server.leader_state
     session = state.sessions.get(peer.attached.session)
     share = session.stream.lane.share
-    share.clock = lambda: session.heard_s + 1
+    share.clock = lambda: session.last_contact_s + 1
     debts = []
     for _ in range(100):
         before_s = share.debt_s
@@ -212,7 +212,7 @@ async def test_no_session_expires_while_others_are_still_returning(tmp_path: Pat
     async with serving(tmp_path, volume=False) as harness:
         table = harness.server.leader_state.sessions
         assert (await harness.peer(session=first.session, secret=first.secret)).attached.sessions == 2
-        table.get(second.session).heard_s -= 100
+        table.get(second.session).last_contact_s -= 100
         await table.sweep()
         assert len(table) == 2
         monkeypatch.setattr(sessions, "RETURNING_S", 0)
@@ -235,14 +235,16 @@ async def test_only_a_small_resume_with_the_right_secret_may_exceed_the_limit_on
 async def test_polls_of_a_long_delete_queue_share_one_scan() -> None:
     scans, now = [], [0.0]
 
-    def doomed(after: int) -> Any:
+    def pending_deletions(after: int) -> Any:
         scans.append(after)
-        return (reads.Doomed._make([at] + [1] * (len(reads.Doomed._fields) - 1)) for at in range(1, 1000))
+        return (reads.PendingDeletion._make([at] + [1] * (len(reads.PendingDeletion._fields) - 1)) for at in range(1, 1000))
 
-    deletes = Deletes(SimpleNamespace(to_delete=doomed, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30)
-    assert (any(deletes.claim(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
+    deletes = Deletes(
+        SimpleNamespace(to_delete=pending_deletions, log_ns=lambda: 1, needed_ns=lambda: None), lambda: now[0], delay_s=30
+    )
+    assert (any(deletes.assign(session, 1, 0) for session in range(100)), len(scans)) == (False, 1)
     now[0] = 31
-    assert deletes.claim(1, 1, 0)
+    assert deletes.assign(1, 1, 0)
 
 
 async def test_the_defaults_allow_one_identity_ten_thousand_sessions(tmp_path: Path) -> None:

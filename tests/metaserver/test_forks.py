@@ -29,7 +29,7 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config import own_certificates
 from keelfs.core.cluster import forks
-from keelfs.core.entry import LEASE_SLICES
+from keelfs.core.entry import SLICE_IDS
 from keelfs.metaserver.replica import distances
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
@@ -53,8 +53,8 @@ async def ask(site: Harness, call: Callable[[AdminClient], Any]) -> Any:
         return await asyncio.to_thread(call, client)
 
 
-async def claim(site: Harness) -> None:
-    await ask(site, lambda client: store_owner.claim_at(client, client.volume("vol"), store_owner.Effort.FORCED))
+async def take_ownership(site: Harness) -> None:
+    await ask(site, lambda client: store_owner.take_ownership_at(client, client.volume("vol"), store_owner.Effort.FORCED))
 
 
 @asynccontextmanager
@@ -63,7 +63,7 @@ async def original(home: Path, **config: Any) -> AsyncIterator[Harness]:
     (home / "objects").mkdir()
     async with serving(home / "first", volume=False, **config) as site:
         await site.make_volume(store=f"file://{home}/objects")
-        await claim(site)
+        await take_ownership(site)
         yield site
 
 
@@ -88,8 +88,8 @@ async def restored(file: Path, data: Path) -> AsyncIterator[Harness]:
 async def numbers(site: Harness) -> tuple[int, int, int]:
     """The first of COUNT slice numbers, an inode number and a session number."""
     peer = await site.peer()
-    leased = await peer.change(lease_ids=pb.LeaseIds(kind=LEASE_SLICES, count=COUNT))
-    return leased.first, ino_of(await peer.create(b"%d" % leased.first)), peer.attached.session
+    allocated = await peer.change(allocate_ids=pb.AllocateIds(kind=SLICE_IDS, count=COUNT))
+    return allocated.first, ino_of(await peer.create(b"%d" % allocated.first)), peer.attached.session
 
 
 def require_distinct(*used: tuple[int, int, int]) -> None:
@@ -116,7 +116,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
         used = [await numbers(site)]
     for name in ("a", "b"):
         async with restored(tmp_path / "monday", tmp_path / name) as site:
-            assert not (await ask(site, lambda client: client.status())).sessions  # their leased numbers may have been used
+            assert not (await ask(site, lambda client: client.status())).sessions  # their allocated numbers may have been used
             used.append(await numbers(site))
     shutil.copytree(tmp_path / "b", tmp_path / "survivor")
     await asyncio.to_thread(node_directory.go_alone, tmp_path / "survivor")
@@ -126,7 +126,7 @@ async def test_restores_of_one_image_and_a_recovery_share_no_number(tmp_path: Pa
     require_distinct(*used)
 
 
-async def test_a_claim_skips_the_numbers_of_the_former_owner_without_any_luck(
+async def test_an_adoption_skips_the_numbers_of_the_former_owner_without_any_luck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(distances, "spread", lambda: 0)
@@ -135,12 +135,12 @@ async def test_a_claim_skips_the_numbers_of_the_former_owner_without_any_luck(
         firsts = [(await numbers(site))[0]]
     for name in "abc":
         async with restored(tmp_path / "monday", tmp_path / name) as site:
-            await claim(site)
+            await take_ownership(site)
             firsts.append((await numbers(site))[0])
     assert all(after - before > distances.APART // 2 for before, after in itertools.pairwise(firsts))
 
 
-async def test_a_copy_of_a_data_directory_leases_other_slices_than_the_original(tmp_path: Path) -> None:
+async def test_a_copy_of_a_data_directory_allocates_other_slices_than_the_original(tmp_path: Path) -> None:
     async with original(tmp_path):
         pass
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
@@ -167,7 +167,7 @@ async def problems(site: Harness) -> str:
     return "\n".join(one.text for one in cluster_view.judge(view).problems)
 
 
-async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claims_it(tmp_path: Path) -> None:
+async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_takes_it_back(tmp_path: Path) -> None:
     async with original(tmp_path, buckets=BucketKeys()) as site:
         await site.make_volume("other")
         peer, neighbour = await site.peer(), await site.peer(volume="other")
@@ -181,7 +181,7 @@ async def test_a_volume_whose_store_was_taken_over_refuses_writes_until_it_claim
     async with serving(tmp_path / "first", volume=False) as site:  # a leader that cannot read the store knows it too
         peer = await site.peer()
         assert await is_refused(peer)
-        await claim(site)
+        await take_ownership(site)
         assert not await is_refused(peer)
         assert "accepts no writes" not in await problems(site)
 
@@ -236,7 +236,7 @@ async def test_a_mount_notices_a_lost_store_if_the_servers_have_no_keys(tmp_path
                 adopt(tmp_path)
                 await until(cannot_write)
                 assert f"reported by session {meta.session_id}" in await problems(site)
-                await claim(site)
+                await take_ownership(site)
                 await until(can_write)
             finally:
                 await cancel_all([watch])

@@ -137,7 +137,7 @@ async def test_each_record_is_applied_once_when_the_mirrors_leader_changes(tmp_p
 
 
 async def test_a_promoted_mirror_accepts_changes_as_soon_as_it_has_answered(tmp_path, monkeypatch):
-    """`keelfs mirror promote` claims the objects next, which changes the volumes' settings."""
+    """`keelfs mirror promote` adopts the objects next, which changes the volumes' settings."""
     monkeypatch.setattr("keelfs.metaserver.leader.leadership._ANSWERED_S", 60)
     async with sites(tmp_path, "away") as (source, copy), mirror_stub(copy) as stub, copy.admin_stub() as admin:
         await equal(source, copy)
@@ -321,11 +321,11 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
     async with serving(tmp_path / "home", delete_delay_s=0.0) as source:
         peer = await source.peer()
 
-        async def claimed():
-            return [one.slice for one in (await peer.read(claim_deletes=meta_pb2.ClaimDeletes(limit=10))).doomed]
+        async def deletable():
+            return [one.slice for one in (await peer.read(take_deletes=meta_pb2.TakeDeletes(limit=10))).pending_deletions]
 
         ino = ino_of(await peer.create(b"f"))
-        first = (await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=2))).first
+        first = (await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=2))).first
         for number in (first, first + 1):  # the second one takes the place of the first
             piece = meta_pb2.NewSlice(chunk=0, pos=0, slice=number, size=1 << 20, len=1 << 20)
             assert not (await peer.change(commit_slices=meta_pb2.CommitSlices(ino=ino, slices=[piece]))).errno
@@ -334,16 +334,16 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
                 async with serving(away, volume=False) as copy:
                     await equal(source, copy)
                     await until(lambda: source.server.leader_state.mirroring.followed_by.needed_ns() is not None)
-        assert await claimed() == []
+        assert await deletable() == []
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
             found = []
 
-            async def claims():
-                found.extend(await claimed())
+            async def takes():
+                found.extend(await deletable())
                 return found
 
-            await until(claims)
+            await until(takes)
             assert found == [first]
 
 
@@ -364,7 +364,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
 
         peer = await source.peer()
         made = ino_of(await peer.create(b"f"))
-        await peer.change(lease_ids=meta_pb2.LeaseIds(kind=2, count=8))
+        await peer.change(allocate_ids=meta_pb2.AllocateIds(kind=2, count=8))
         await equal(source, copy)
         with pytest.raises(grpc.aio.AioRpcError, match="credentials"):
             await stub.SetStore(changelog_pb2.SetStoreRequest(url="s3://key:secret@bucket"))
@@ -397,7 +397,7 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: copy.server.leader_state.mirroring.follower.heard.trouble)
+        await until(lambda: copy.server.leader_state.mirroring.follower.source_report.trouble)
         with pytest.raises(grpc.aio.AioRpcError, match="lacks data"):
             await stub.Promote(changelog_pb2.PromoteRequest())
         await stub.Promote(changelog_pb2.PromoteRequest(force=True))
@@ -469,7 +469,7 @@ async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
 async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
-        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.heard.trouble)
+        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.source_report.trouble)
 
 
 async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
@@ -485,6 +485,6 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
         async with serving(tmp_path / "restored", volume=False) as source:
             copied(lost, tmp_path / "away", address=source.admin)
             async with serving(tmp_path / "away", volume=False) as copy:
-                await until(lambda: copy.server.leader_state.mirroring.follower.heard.needs_copy)
+                await until(lambda: copy.server.leader_state.mirroring.follower.source_report.needs_copy)
                 known = source.server.leader_state.mirroring.followed_by
                 await until(lambda: all(one.silent_ms > 300 for one in known.described()))

@@ -35,7 +35,7 @@ class CloneBench(Bench):
         self.clones = self.leader_state()
         self.root = self.volume.root
         self.top = (await self.change(self.session, ops.MkDir(self.root, b"src", 0o755, 0, ROOT))).inode.ino
-        slices = (await self.change(self.session, ops.LeaseIds(ops.LEASE_SLICES, 100))).first
+        slices = (await self.change(self.session, ops.AllocateIds(ops.SLICE_IDS, 100))).first
         self.files = []
         for n in range(files):
             made = await self.change(self.session, ops.Create(self.top, b"f%d" % n, 0o644, 0, True, ROOT))
@@ -127,7 +127,7 @@ async def test_the_copy_is_the_source_as_it_was_when_the_clone_began():
         assert found.inode.size == 6
         assert list(found.inline.values()) in ([], [b"inline"])
     await bench.sweep()
-    assert not list(reads.doomed(bench.store))
+    assert not list(reads.pending_deletions(bench.store))
     assert not list(bench.store.scan(keys.SNAPSHOT))
     assert bench.is_sound()
 

@@ -51,7 +51,7 @@ OPS = {
     ),
     "setxattr": (ops.SetXattr, {"ino": U64, "name": NAME, "value": NAME, "flags": U32, "cred": CRED, "checked": CHECKED}),
     "removexattr": (ops.RemoveXattr, {"ino": U64, "name": NAME, "cred": CRED, "checked": CHECKED}),
-    "lease_ids": (ops.LeaseIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
+    "allocate_ids": (ops.AllocateIds, {"kind": U32, "count": U32, "returned": st.lists(U64, max_size=5).map(tuple)}),
     "finish_deletes": (ops.FinishDeletes, {"slices": st.lists(U64, max_size=5).map(tuple)}),
     "set_lock": (
         ops.SetLock,
@@ -209,7 +209,7 @@ def test_the_log_keeps_the_credentials_and_the_owner_check_of_a_service_operatio
 
 
 def test_every_message_has_an_operation():
-    sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_heard"}
+    sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_acknowledged"}
     assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.READERS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}

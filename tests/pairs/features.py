@@ -42,7 +42,7 @@ _SNAPSHOTS: Final = ((".", "outer"), ("versioned", "inner"))
 
 
 def leases(place: Place) -> Check:
-    """A mount carries out changes in new directories itself. The other one sees each of them at once."""
+    """A mount executes changes in new directories itself. The other one sees each of them at once."""
     own = place.here / "own"
     (own / "below").mkdir(parents=True)
     (own / "below" / "written").write_bytes(b"under a lease" * 1000)
@@ -304,7 +304,7 @@ def far_times(place: Place) -> Check:
 
 
 def holes(place: Place) -> Check:
-    """The file grows by a hole, gets room beyond its end, and loses some in the middle."""
+    """The file grows by a hole, gets space beyond its end, and loses some in the middle."""
     size = len(place.contents)
     fd = os.open(place.file, os.O_RDWR)
     try:

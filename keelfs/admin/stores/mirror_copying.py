@@ -41,7 +41,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.core.cluster import chosen, claims
+from keelfs.core.cluster import chosen, positions
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.cluster.chosen import Part
 from keelfs.objects import garbage, ownership, policies, sharing
@@ -403,7 +403,7 @@ class MirrorCopier:
             pending_bytes=self._pending_bytes,
             lost_blocks=len(self._lost),
             trouble=self._trouble or self._hazard,
-            incomplete=[claims.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
+            incomplete=[positions.EVERY_VOLUME] if self._hazard else sorted({one.slice.volume for one in self._lost.values()}),
         )
         self._told_s = self._clock()
         if told != self._told:
@@ -513,8 +513,8 @@ def _sources(places: Iterable[Place]) -> dict[str, str]:
 def _needed_by_all(client: AdminClient) -> tuple[garbage.Needed, list[admin_pb2.Volume]]:
     """The slices and the volumes of all Raft groups. Raises ClientError if a group or a volume may be missing.
 
-    An object comes into the store only after some group has applied the lease of its number. So the highest counter is safe,
-    also for the numbers of a group that is behind."""
+    An object comes into the store only after some group has applied the allocation of its number. So the highest counter is
+    safe, also for the numbers of a group that is behind."""
     clients = client.each_group()
     before = census.take(clients)
     found = garbage.Needed(SliceSet(), SliceSet(), [], 0)

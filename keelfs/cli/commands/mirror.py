@@ -184,7 +184,7 @@ def _show_status(reply: changelog_pb2.MirrorStatusReply, heading: list[tuple[str
                 *((("has", f"only {', '.join(reply.volumes)}"),) if reply.volumes else ()),
                 ("index", reply.index),
                 ("behind", _behind(reply)),
-                ("heard", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
+                ("contact", f"{reply.silent_ms / 1000:.1f} s ago" if reply.source_index else "not yet"),
                 ("state", _state(reply)),
                 *(_data(reply) if reply.store else ()),
                 *(
@@ -289,7 +289,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
     else:
         emit_table(
             "",
-            (*found[0][0], "mirror", "at", "has index", "behind", "heard", "deleted data"),
+            (*found[0][0], "mirror", "at", "has index", "behind", "last contact", "deleted data"),
             (
                 (
                     *place.values(),
@@ -297,7 +297,7 @@ def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: Json
                     f"{one.source}\nthrough {one.through}" if one.through else one.source,
                     one.index,
                     f"{one.behind} entries, {one.lag_ms / 1000:.0f} s",
-                    f"{one.silent_ms / 1000:.0f} s ago" if one.heard else "not by this leader",
+                    f"{one.silent_ms / 1000:.0f} s ago" if one.has_reported else "none with this leader",
                     "not kept, behind for too long" if one.lapsed else "kept",
                 )
                 for place, one in found
@@ -342,7 +342,7 @@ def promote(
             confirm(_question(reply, force=force))
         done = mirrored_groups.promote(client, found, force=force)
         for group in answers:
-            _claim_objects(client.of_group(group), force=force)
+            _take_ownership(client.of_group(group), force=force)
         _back_up_here(client)
     if as_json:
         emit_json({"index": done.index, "epoch": done.epoch, "complete": done.complete})
@@ -368,15 +368,15 @@ def _back_up_here(client: AdminClient) -> None:
         say(f"warning: its backups may still go to the source's store: {error}. Repeat this command")
 
 
-def _claim_objects(client: AdminClient, *, force: bool) -> None:
+def _take_ownership(client: AdminClient, *, force: bool) -> None:
     """Record this cluster as the owner of the objects in the volumes' stores. Volumes for which this fails are read-only for
     new mounts."""
-    from keelfs.admin.stores.store_owner import Effort, claim_at
+    from keelfs.admin.stores.store_owner import Effort, take_ownership_at
 
     for volume in client.own_volumes():
         if not volume.destroyed and not volume.loading:
             try:
-                claim_at(client, volume, Effort.FORCED if force else Effort.ASKED)
+                take_ownership_at(client, volume, Effort.FORCED if force else Effort.ASKED)
             except ClientError as error:
                 say(f"new mounts of volume {volume.name} are read-only until 'keelfs volume claim' succeeds: {error}")
 

@@ -2,7 +2,7 @@
 
 If a chunk has many small extents, readers need an object for each. And as long as any part of an overwritten slice is in use,
 all of its objects are kept. Copying extents into one new slice solves both. A large extent of a slice that is mostly in use
-stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was carried out is not
+stays where it is, because copying it would gain nothing. So do holes and zeros. A compaction that was executed is not
 planned again.
 
 The rest of a pack that other chunks hold is not waste, and copying an extent out of it frees nothing. Such packs are left to
@@ -89,8 +89,9 @@ def plan(
 
 
 def relief(extents: Sequence[Extent], extents_max: int) -> CompactionPlan | None:
-    """Plan room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves too many
-    extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be done."""
+    """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves
+    too many extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be
+    done."""
     is_long = len(extents) > _CROWDED_EXTENTS
     if not is_long and len({one.slice for one in extents}) <= _CROWDED_SLICES:
         return None

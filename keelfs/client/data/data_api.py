@@ -63,7 +63,7 @@ class FileData(Protocol):
         """Whether to flush before this write, so that appended and other data are not mixed."""
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
-        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for room."""
+        """Write `data`, which is copied before this returns. Returns an awaitable if the writer must wait for buffer space."""
 
     def growth(self, offset: int, length: int) -> int | None:
         """Number of bytes in a range without stored or dirty data. None: not known, call `locate` first."""
@@ -97,7 +97,7 @@ class FileData(Protocol):
     def unsaved(self) -> Iterator[Piece]:
         """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
-    def forsake(self) -> None:
+    def stop_commits(self) -> None:
         """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
         because others may have used the file since. It stays readable until `close`; every flush fails."""
 

@@ -15,7 +15,7 @@ Rules
    answer was lost, they are left for `keelfs gc`.
  - Data that could not be uploaded or committed stays dirty and readable, and the next flush tries again. So a flush succeeds
    only if everything is durable. Until then, further writes to the file fail with the same error, which limits the amount of
-   dirty data. `abandon` discards it all; `forsake` prevents any further commit.
+   dirty data. `abandon` discards it all; `stop_commits` prevents any further commit.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 _COMMIT_SLICES_MAX: Final = 1000
 _COMMIT_INLINE_MAX: Final = 64 << 10  # the metadata service accepts no more in one operation
-#: How often a commit is tried again after making room for it. Other mounts may take that room.
+#: How often a commit is tried again after making room for it. Other mounts may take that space.
 RELIEFS_MAX: Final = 64
 
 _log = get_logger(__name__)
@@ -58,7 +58,7 @@ class WriteLog(Protocol):
     mark: int
 
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
-        """Returns an awaitable if the writer has to wait for room."""
+        """Returns an awaitable if the writer has to wait for buffer space."""
 
     def dated(self, mtime_ns: int) -> None:
         """The next commit gives the file this time."""
@@ -116,7 +116,7 @@ class Writer:
         self._committing = asyncio.Lock()
         self._kill_priv = False
         self._failed = False
-        self._forsaken = False
+        self._commits_stopped = False
         self.has_uploads = False  # ever; the commit of a small file carries its data
         self._last_attr: Attr | None = None
         self.dirty = DirtyFile(settings.block_bytes, settings.inline_bytes)
@@ -130,7 +130,7 @@ class Writer:
         self._kill_priv, self.written_ns, self.mtime_ns = small.kill_priv, small.written_ns, small.mtime_ns
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
-        """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for room."""
+        """Copy `data` into the buffer. Returns an awaitable if the writer has to wait for buffer space."""
         if self._failed:
             raise self._failure()
         if not data:
@@ -184,9 +184,9 @@ class Writer:
         if self.log is not None and not self.dirty:
             self.log.stored(self.log.mark)
 
-    def forsake(self) -> None:
+    def stop_commits(self) -> None:
         """Prevent all further commits; see data_api.py."""
-        self._forsaken = True
+        self._commits_stopped = True
 
     async def abandon(self) -> None:
         """Like `discard`, but also wait until the objects are deleted."""
@@ -222,11 +222,11 @@ class Writer:
     async def _upload(self, carrier: Carrier, number: int) -> None:
         payload = carrier.blocks[number]
         assert payload is not None
-        size, room = carrier.held(number), carrier.room(number)
+        size, backing = carrier.held(number), carrier.backing(number)
         try:
             if not carrier.slice:
                 await self._number(carrier)
-            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, room)
+            carrier.digests[number] = await self._uploader.put(carrier.slice, number, payload, lambda: carrier.gone, backing)
             carrier.uploaded(number)
         except FsError as error:
             if not carrier.gone:
@@ -366,7 +366,7 @@ class Writer:
             is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
             digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
             slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
-        if self._forsaken:  # checked last, because the session may have ended while we waited for slice numbers
+        if self._commits_stopped:  # checked last, because the session may have ended while we waited for slice numbers
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False
         dated = self.mtime_ns > self.written_ns
@@ -411,7 +411,7 @@ def _batches(extents: Iterable[DirtyExtent]) -> Iterator[list[DirtyExtent]]:
     for carrier, group in groupby(extents, key=attrgetter("carrier")):
         together = list(group)
         size = sum(extent.use for extent in together if extent.is_inline and not extent.write_back)
-        size += len(carrier.digests) * DIGEST_BYTES  # they take room in the request, too
+        size += len(carrier.digests) * DIGEST_BYTES  # they take space in the request, too
         is_full = len(batch) + len(together) > _COMMIT_SLICES_MAX or inline_bytes + size > _COMMIT_INLINE_MAX
         # One append may have crossed the end of a chunk. The log needs it in one commit.
         is_full = is_full and not (together[0].appended and not together[0].pos)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.access import grant, grant_table
-from keelfs.core.cluster import backups, claims, formats, mirror, moves, succession
+from keelfs.core.cluster import backups, formats, mirror, moves, positions, succession
 from keelfs.core.cluster import catalog as groups
 from keelfs.core.data import digests, extents, slice_uses
 from keelfs.core.errors import CorruptState
@@ -125,13 +125,13 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.LINK: _exactly(2 * _U64, _value(codec.decode_names)),
     keys.BACKLOG: _exactly(_U64, _value(codec.decode_backlog)),
     keys.ORPHAN: _exactly(_U64, _value(orphan_mark.decode)),
-    keys.DOOMED: _exactly(_U64, _value(codec.decode_doomed)),
+    keys.DELETE_QUEUE: _exactly(_U64, _value(codec.decode_pending_deletion)),
     keys.SLICE_REFS: _exactly(_U64, _value(codec.decode_counter)),
     keys.DIGESTS: _exactly(_U64, _value(digests.decode)),
     keys.SESSION: _exactly(_U64, _session),
     keys.SESSION_ACKED: _exactly(_U64, _value(codec.decode_acked)),
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
-    keys.LEASE: _exactly(_U64, _value(codec.decode_ranges)),
+    keys.INODE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.VOLUME: _exactly(_U32, _volume),
     keys.VOLUME_NAME: Kind(1, _VOLUME_NAME_MAX, _value(codec.decode_count)),
     keys.LEDGER: _exactly(_U32, _value(codec.decode_ledger)),
@@ -147,14 +147,14 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.TREE: _exactly(_U64, _value(codec.decode_account)),
     keys.OWNER: _exactly(2 * _U32 + 1, _value(codec.decode_account)),
     keys.LIMITED: _exactly(_U32 + _U64, _mark),
-    keys.SLICE_LEASE: _exactly(_U64, _value(codec.decode_ranges)),
+    keys.SLICE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),
     keys.REMOVAL: _exactly(_U64, _value(budgets.decode_removal)),
     keys.BUDGET: Kind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
     keys.QUEUE: Kind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
-    keys.MIRRORED_BY: Kind(1, claims.CLUSTER_MAX, claims.decode),
+    keys.MIRRORED_BY: Kind(1, positions.CLUSTER_MAX, positions.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
     keys.SNAPSHOT: _exactly(_U32 + 2, _value(catalog.decode)),
     keys.SNAPSHOT_NAME: Kind(_U32 + _U64 + 1, _U32 + _U64 + NAME_MAX, _value(codec.decode_counter)),
