@@ -76,7 +76,7 @@ def _write_next(directory: Path) -> None:
         ("keelfs/__init__.py", r"^__version__ = .*", f'__version__ = "{version}"'),
         (f"{CHART}/Chart.yaml", r"^(version|appVersion): .*", rf"\1: {version}"),
         ("keelfs/core/cluster/formats.py", r"^NEWEST: .*", f"NEWEST: Final = {newest}"),
-        ("keelfs/core/machine.py", r"^( +entry\.HoldSnapshot: Operation\(.*\)),$", rf"\1._replace(since={newest}),"),
+        ("keelfs/core/entry.py", r'^(@operation\("hold_snapshot",.*)since=0', rf"\1since={newest}"),
     ):
         text, count = re.subn(pattern, replacement, (directory / file).read_text(), flags=re.MULTILINE)
         assert count, f"{file} has no line like {pattern}"

@@ -1,4 +1,4 @@
-"""The operations about a whole cluster: its grants, format, backups, Raft groups and mirrors. entry.py exports them too."""
+"""The operations about a whole cluster: its grants, format, backups, Raft groups, moves and mirrors. entry.py exports them."""
 
 from __future__ import annotations
 
@@ -163,3 +163,48 @@ class Fence(Op):
     index: int
     digest: bytes
     clients: str = ""  # where its nodes serve clients
+
+
+@operation("leave_volume", "ops.leave_volume.apply", Does.NOTHING, DiskUse.FREE, Despite.DAMAGE | Despite.FENCE | Despite.MOVE,
+    visible=False, since=0, volume="stated", sent=None)  # fmt: skip
+class LeaveVolume(Op):
+    """A step of a move at its source (ops/leave_volume.py). `group`: the target. `batches`: how many it has received. `keys`:
+    to remove. `why`: the reason of an abort. `created_ns`: of the volume, for OUTDATED."""
+
+    volume: int
+    step: int
+    group: int = 0
+    attempt: int = 0
+    batches: int = 0
+    keys: tuple[bytes, ...] = ()
+    why: str = ""
+    created_ns: int = 0
+
+
+@operation("receive_volume", "ops.receive_volume.apply", Does.CHANGE_SESSIONS, DiskUse.FREE, Despite.MOVE, visible=False,
+    since=0, volume="stated", sent=None)  # fmt: skip
+class ReceiveVolume(Op):
+    """A step of a move at its target (ops/receive_volume.py). `group`: the source. `moves` and `attempt` are the ticket.
+    `batch`: how many batches came before. `owner`, `owner_in`: see cluster/moves.py."""
+
+    volume: int
+    step: int
+    name: str = ""
+    group: int = 0
+    moves: int = 0
+    attempt: int = 0
+    batch: int = 0
+    keys: tuple[bytes, ...] = ()
+    values: tuple[bytes, ...] = ()
+    deleted: tuple[bytes, ...] = ()
+    owner: str = ""
+    owner_in: str = ""
+
+
+@operation("raise_numbers", "ops.receive_volume.raise_numbers", Does.NOTHING, DiskUse.FREE, Despite.NOTHING, visible=False,
+    since=0, volume="none", sent=None)  # fmt: skip
+class RaiseNumbers(Op):
+    """Raise the counters and the versions to those of a move's source."""
+
+    counters: tuple[int, ...]
+    version: int
