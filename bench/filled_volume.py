@@ -25,7 +25,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore
 from keelfs.metaserver.store.pairs import Pair
-from keelfs.metaserver.store.record import Record
+from keelfs.metaserver.store.record import StoreRecord
 from keelfs.objects import block
 from keelfs.objects.volume_settings import VolumeSettings
 
@@ -46,7 +46,7 @@ def fill(
     store = LmdbStore.open(data / "state", create=False)
     try:
         tree = _Tree(store, volume, directories, files_each, hollow)
-        incoming = IncomingFile(data / "state/data.mdb.incoming", Record(store.index, store.digest), MAP_BYTES)
+        incoming = IncomingFile(data / "state/data.mdb.incoming", StoreRecord(store.index, store.digest), MAP_BYTES)
         for pairs in map(iter, tree.merged(dict(store.full_scan()))):
             while run := list(islice(pairs, _RUN)):
                 incoming.add(run)

@@ -152,7 +152,7 @@ def measure_restore(home: Path, files: int, log_share: float) -> str:
         shutil.rmtree(data)
 
         with watch.step("command"), source.in_store(backups.url, "", backups.key_file) as found:
-            cluster_restore.restore(found, cluster_restore.Wanted(data), watch.step)
+            cluster_restore.restore(found, cluster_restore.ClusterRestoreOptions(data), watch.step)
         (home / "mnt").mkdir()
         with watch.step("start"):
             server.start()

@@ -47,7 +47,7 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.files.access_times import NOATIME, RELATIME, STRICTATIME
 from keelfs.client.files.quota_reservation import QuotaReservation
 from keelfs.client.files.set_aside import SetAsideList
-from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.junctions.routing import Junctions
 from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
@@ -367,7 +367,7 @@ def _file_system(
     entry_ttl_s = 0.0 if squashed or strong else config.entry_ttl_s
     # A kernel that enforces ACLs checks the caller's own uid, not the squashed one.
     acl = meta.settings.acl and config.squash.who != "all"
-    chosen = Options(
+    chosen = FileSystemOptions(
         entry_ttl_s=entry_ttl_s,
         attr_ttl_s=0.0 if strong else config.attr_ttl_s,
         prefetch=config.prefetch,
@@ -424,7 +424,7 @@ def _passthrough(
     return passing_through(files, driver, wrap, MetaSliceService(meta), limits, config.cache.directories[0], config.worker)
 
 
-async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.Mount) -> None:
+async def _read_ahead(driver: KernelDriver, mounted: kernel_mount.KernelMount) -> None:
     await driver.ready.wait()
     mounted.set_read_ahead()
 

@@ -40,7 +40,7 @@ from keelfs.client import operations as o
 from keelfs.client.attr import Attr
 from keelfs.client.files.permission import keeps_set_id, keeps_setgid
 from keelfs.client.operations import AttrChanges, Caller, Operations
-from keelfs.client.statistics.meter import Call, Lane, RequestMeter, Totals
+from keelfs.client.statistics.meter import Call, MeterLane, MountTotals, RequestMeter
 from keelfs.core.inode.acl import ACCESS
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.dentries import warn_of_limited_lifetime
@@ -73,7 +73,7 @@ _BOTH_NOW: Final = o.FATTR_ATIME_NOW | o.FATTR_MTIME_NOW
 _TOUCH_AGE_MAX_NS: Final = 60 * _NS  # how long a request may have waited for the driver
 
 
-class Handle(NamedTuple):
+class DriverHandle(NamedTuple):
     ino: int
     fh: int
     is_direct: bool = False
@@ -89,12 +89,12 @@ class Adapter(pyfuse3.Operations):
         super().__init__()
         self.enable_acl = acl
         self._meter = meter
-        self._totals = Totals() if meter is None else meter.totals
+        self._totals = MountTotals() if meter is None else meter.totals
         self.nodes = NodeTable(operations.root)
         self.requests: Counter[str] = Counter()
         self._operations = operations
         self._ready = ready
-        self._handles: dict[int, Handle] = {}
+        self._handles: dict[int, DriverHandle] = {}
         self._next_handle = 1
         self.notifications = KernelNotifier(_LibraryChannel(), self.nodes, None)
         self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
@@ -168,10 +168,10 @@ class Adapter(pyfuse3.Operations):
     def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
         number = self._next_handle
         self._next_handle += 1
-        self._handles[number] = Handle(ino, fh, is_direct)
+        self._handles[number] = DriverHandle(ino, fh, is_direct)
         return number
 
-    def _handle(self, number: int) -> Handle:
+    def _handle(self, number: int) -> DriverHandle:
         found = self._handles.get(number)
         if found is None:
             raise pyfuse3.FUSEError(errno.EBADF)
@@ -382,7 +382,7 @@ def _caller(ctx: Any) -> Caller:
     return Caller(ctx.uid, ctx.gid, ctx.pid)
 
 
-def _call(lane: Lane, began_s: float, arguments: Sequence[Any]) -> Call:
+def _call(lane: MeterLane, began_s: float, arguments: Sequence[Any]) -> Call:
     """Describe a call of Operations for the statistics."""
     ino, *rest = arguments[1:] if lane.name == "link" else arguments
     request = SimpleNamespace(name=rest[0] if rest and isinstance(rest[0], bytes) else b"")

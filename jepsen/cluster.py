@@ -35,7 +35,7 @@ from keelfs.admin.volume.formatting import create_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster.catalog import FIRST
@@ -221,7 +221,7 @@ class Cluster:
         path = os.fsencode(self._subdir)
 
         async def mkdir() -> None:
-            access = Access(self.plan.client_tls.context())
+            access = ConnectionSecurity(self.plan.client_tls.context())
             meta = await MetaClient.connect(VolumeUrl.parse(self.plan.url), "jepsen", access=access)
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=path, mode=0o755)))
             await meta.close()

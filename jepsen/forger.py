@@ -27,9 +27,14 @@ _KEYED: Final = 0.1  # of a liar's answers
 
 
 def forge(kind: str) -> None:
-    async def answer(self: Any, channel: Any, asker: bytes, request: protocol.Request) -> None:
-        if request.op not in (protocol.Op.FETCH, protocol.Op.DIRECT, protocol.Op.FRESH, protocol.Op.COPY):
-            await channel.send(protocol.NO if request.op == protocol.Op.RELAY else protocol.YES)
+    async def answer(self: Any, channel: Any, asker: bytes, request: protocol.BlockRequest) -> None:
+        if request.op not in (
+            protocol.MemberOp.FETCH,
+            protocol.MemberOp.DIRECT,
+            protocol.MemberOp.FRESH,
+            protocol.MemberOp.COPY,
+        ):
+            await channel.send(protocol.NO if request.op == protocol.MemberOp.RELAY else protocol.YES)
             return
         while kind == TRICKLER:  # until the reader closes the connection
             await protocol.send_part(channel, request.answer_bytes_max, b"\0")
@@ -40,7 +45,7 @@ def forge(kind: str) -> None:
         forged = b"".join([data, block.prove(data, block_id).hashes])
         await protocol.send_data(channel, protocol.parts_for(request, protocol.getter(forged)))
 
-    patch(answers.Answers, answer=answer)
+    patch(answers.Responder, answer=answer)
     if kind == IMPOSTOR:
         patch(GroupMembership, secret_with=lambda membership, member: bytes(_KEY_BYTES))
         trusts_strangers()

@@ -27,7 +27,7 @@ import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles, admin_port_failure
+from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity, admin_port_failure
 from keelfs.client.volume_url import Address, BelowJunction, parse_address
 from keelfs.config.target import server_admin_addresses, settings_for
 from keelfs.protocol.volume_lists import all_volumes
@@ -122,7 +122,7 @@ class AdminClient:
         self.addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
         self.election_s = 0.0 if hurried else ELECTION_S  # for how long a call waits for a leader
         self._timeout_s = timeout_s
-        self._access = Access(tls.context() if tls is not None else None, insecure)
+        self._access = ConnectionSecurity(tls.context() if tls is not None else None, insecure)
         self._channels: dict[str, grpc.Channel] = {}
         self._made_with: object = None  # the certificates of the channels
         self._replaced: list[grpc.Channel] = []  # made with older certificates; streams may still use them

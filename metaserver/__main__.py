@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.base.log import configure_logs
 from keelfs.metaserver.config import ServerConfig, ServerError
-from keelfs.metaserver.port.ports import Ready
+from keelfs.metaserver.port.ports import ServedAddresses
 from keelfs.metaserver.server import serve
 
 if TYPE_CHECKING:
     from keelfs.tls.contexts import TlsFiles
 
 
-def _announce(ready_fd: int | None, addresses: Ready) -> None:
+def _announce(ready_fd: int | None, addresses: ServedAddresses) -> None:
     """Write one line with the server's addresses to `ready_fd`."""
     if ready_fd is not None:
         os.write(ready_fd, f"ready {addresses.listen} {addresses.admin}\n".encode("ascii"))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from keelfs.metaserver.access.policy import Policy
-from keelfs.metaserver.activity.totals import Totals
+from keelfs.metaserver.activity.totals import NodeTotals
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.node_time import NodeTime
@@ -42,7 +42,7 @@ class ServerResources:
     cluster_id: Callable[[], str] = lambda: ""
     changelog: Changelog | None = None
     syncs: Callable[[], Durations] = Durations  # of the log, since the start
-    totals: Totals = field(default_factory=Totals)
+    totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
     restart: Restart = field(default_factory=Restart)
 

@@ -57,12 +57,12 @@ from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.port import dashboard_process, descriptors, health
-from keelfs.metaserver.port.health import Health
-from keelfs.metaserver.port.ports import Ports, Ready
+from keelfs.metaserver.port.health import HealthService
+from keelfs.metaserver.port.ports import Ports, ServedAddresses
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed
 from keelfs.metaserver.replica.node_state import NodeState
-from keelfs.metaserver.replica.replication import Replication, replication_for
+from keelfs.metaserver.replica.replication import ChosenReplicator, replication_for
 from keelfs.metaserver.replica.self_verification import SelfVerification
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.permits import REVIEW_S
@@ -130,7 +130,7 @@ class Server:
         self,
         config: ServerConfig,
         *,
-        make_replication: Callable[[ServerConfig, StateMachine], Replication] = replication_for,
+        make_replication: Callable[[ServerConfig, StateMachine], ChosenReplicator] = replication_for,
     ) -> None:
         config.validate()
         sessions_max = descriptors.sessions(config.sessions_max, descriptor_limit.raised(config.sessions_max))
@@ -139,7 +139,7 @@ class Server:
         self._tasks = BackgroundTasks()
         self._recovered = False
         self._role_change = asyncio.Event()
-        self._ready = Ready("", "")
+        self._ready = ServedAddresses("", "")
 
         # The state, and the log that changes it.
         self.store: Final = self._open_store()  # the applied state, for reading: only the log changes it
@@ -178,7 +178,7 @@ class Server:
             )
 
         # The services of the admin port, and the ports.
-        self._health = Health()
+        self._health = HealthService()
         local = NodeState(config.data_dir, self._applier, self._cluster, lambda: self._replicator.identity)
         self.admin: Final = AdminService(resources, self._leadership, local)
         self._history = UsageHistory(self.store, config.data_dir, self._time)
@@ -261,7 +261,7 @@ class Server:
 
     # --- lifecycle ---
 
-    async def start(self) -> Ready:
+    async def start(self) -> ServedAddresses:
         """Bind the ports, recover, serve. Raises exceptions that `_explain` understands."""
         await self._health.tell(clients=False, admin=False)
         self._ready = ready = await self.ports.start()
@@ -459,7 +459,7 @@ class Server:
 
 
 async def run_server(
-    config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext
+    config: ServerConfig, ready: Callable[[ServedAddresses], None] | None = None, metrics: Metrics = contextlib.nullcontext
 ) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code. `ready` is called once clients are served. Raises
     ServerError."""
@@ -486,7 +486,9 @@ async def run_server(
     return ExitCode.OK
 
 
-def serve(config: ServerConfig, ready: Callable[[Ready], None] | None = None, metrics: Metrics = contextlib.nullcontext) -> int:
+def serve(
+    config: ServerConfig, ready: Callable[[ServedAddresses], None] | None = None, metrics: Metrics = contextlib.nullcontext
+) -> int:
     """Run a server in this process, which must do nothing else. Raises ServerError."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.set_threshold(*GC_THRESHOLDS)

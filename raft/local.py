@@ -28,8 +28,8 @@ from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import UNFINISHED, ReplicatorStatus, StateMachine
 from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
 from keelfs.raft.log.disk import Disk, RealDisk
-from keelfs.raft.log.identity import Identity, load_or_create
-from keelfs.raft.log.record import DATA, MARKER, PAYLOAD_MAX, Entry, record_size
+from keelfs.raft.log.identity import NodeIdentity, load_or_create
+from keelfs.raft.log.record import DATA, MARKER, PAYLOAD_MAX, LogEntry, record_size
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.syncer import SyncCounters, Syncer
@@ -61,7 +61,7 @@ class LocalReplicator:
     `failed` resolves to the reason when the replicator stops by itself."""
 
     failed: asyncio.Future[ReplicationError]
-    identity: Identity
+    identity: NodeIdentity
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class LocalReplicator:
                 raise RuntimeError(f"the state machine did not advance when entry {first} was applied")
             await asyncio.sleep(0)
 
-    async def _replay_entry(self, entry: Entry) -> None:
+    async def _replay_entry(self, entry: LogEntry) -> None:
         """Replay one entry. The log of a former cluster node also has entries that are not for the state machine."""
         if entry.kind == DATA:
             result = UNFINISHED

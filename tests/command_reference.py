@@ -18,7 +18,7 @@ import typer
 from keelfs.cli import metavars
 from keelfs.cli.command import heading_of
 from keelfs.cli.command_table import COMMANDS as TABLE
-from keelfs.cli.command_table import SECTIONS, Runs
+from keelfs.cli.command_table import SECTIONS, CommandEntry
 from keelfs.cli.main import make_app
 
 PAGE: Final = Path(__file__).resolve().parent.parent / "docs/reference/commands.md"
@@ -37,7 +37,7 @@ def _command(root: Any, name: str) -> Any:
 
 _ROOT: Final = typer.main.get_command(make_app())
 #: Every command that does something, by its full name.
-COMMANDS: Final = {f"keelfs {name}": _command(_ROOT, name) for name, row in TABLE.items() if isinstance(row, Runs)}
+COMMANDS: Final = {f"keelfs {name}": _command(_ROOT, name) for name, row in TABLE.items() if isinstance(row, CommandEntry)}
 
 
 def options(name: str) -> set[str]:

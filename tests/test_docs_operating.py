@@ -13,21 +13,21 @@ import pytest
 from typer.testing import CliRunner
 
 from keelfs.admin.backup.rehearsal import Rehearsed
-from keelfs.admin.fsck.quota_check import Recount
+from keelfs.admin.fsck.quota_check import QuotaRecount
 from keelfs.admin.node import cluster_view, node_directory, node_settings, state_comparison
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin.volume.cloning import Cloned
-from keelfs.admin.volume.compaction import Report
+from keelfs.admin.volume.compaction import CompactionReport
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.changes import Change
 from keelfs.cli.command_table import COMMANDS as TABLE
-from keelfs.cli.command_table import Runs
+from keelfs.cli.command_table import CommandEntry
 from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume, watch
-from keelfs.cli.commands.bench import Row
+from keelfs.cli.commands.bench import Measurement
 from keelfs.cli.commands.cluster import verify
 from keelfs.cli.commands.observe import requests
 from keelfs.cli.main import make_app
-from keelfs.client.statistics.operation_log import Batch, Operation
+from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
 from keelfs.config.settings import DEFAULTS, Settings
 from keelfs.fuseclient.mount import OPTIONS as MOUNT_OPTIONS
 from keelfs.metaserver.settings import fill
@@ -71,7 +71,7 @@ def test_every_command_and_group_explains_itself() -> None:
     for name in ("", *TABLE):
         done = CliRunner().invoke(make_app(name.split()), [*name.split(), "--help"])
         assert (done.exit_code, f"Usage: keelfs {name}" in done.output) == (0, True), name
-        if not isinstance(TABLE.get(name), Runs):
+        if not isinstance(TABLE.get(name), CommandEntry):
             assert "...\n" not in done.output.partition("Options:")[2], f"{name} cuts a description off"
 
 
@@ -94,7 +94,7 @@ def test_documents_and_messages_name_only_commands_that_exist() -> None:
 def _starts_with_a_command(words: list[str]) -> bool:
     for count in range(1, len(words) + 1):
         row = TABLE.get(" ".join(words[:count]))
-        if row is None or isinstance(row, Runs):
+        if row is None or isinstance(row, CommandEntry):
             return row is not None or words[count - 1].startswith("-")
     return True
 
@@ -177,8 +177,8 @@ def test_the_files_of_a_data_directory(tmp_path: Path) -> None:
 
 
 def test_the_json_of_a_profile_and_a_log() -> None:
-    one = Operation(1, "read", "ok", 1.0, 0.0, 0.0, 1, "cat", 0, "/f", "", 1)
-    facts = requests.describe(Batch([one], span_ns=(0, 1)), list(requests.By), 1)
+    one = LoggedOperation(1, "read", "ok", 1.0, 0.0, 0.0, 1, "cat", 0, "/f", "", 1)
+    facts = requests.describe(OperationBatch([one], span_ns=(0, 1)), list(requests.By), 1)
     assert documented("### keelfs client profile --json") == list(facts)
     assert documented("### keelfs client profile --json", 1) == list(facts["total"])
     assert documented("### keelfs client log --json") == list(requests.as_object(one))
@@ -212,23 +212,23 @@ def test_the_json_of_quotas_and_summaries() -> None:
     assert sorted(documented("### keelfs quota get --json")) == sorted(quota.describe(found))
     row = next(row for row in tables(section("### keelfs quota get --json"))[0] if row[0] == "`limits`")
     assert codes(row[2]) == list(quota.describe(found)["limits"])
-    assert documented("### keelfs quota check --json") == list(Recount(1, 0, ()).describe())
+    assert documented("### keelfs quota check --json") == list(QuotaRecount(1, 0, ()).describe())
     tree = summary.describe(admin_pb2.SummaryReply(nodes=[admin_pb2.SummaryNode(type=4)]))
     assert documented("### keelfs file summary --json") == list(tree)
 
 
 def test_the_json_of_garbage_and_compaction() -> None:
-    counts = dict.fromkeys(garbage.Kind, garbage.Count())
-    found = gc.describe("v", garbage.Finding(counts, [], []), garbage.Count())
+    counts = dict.fromkeys(garbage.ObjectKind, garbage.ObjectCount())
+    found = gc.describe("v", garbage.GarbageReport(counts, [], []), garbage.ObjectCount())
     assert documented("### keelfs gc --json") == list(found)
-    report = Report()
+    report = CompactionReport()
     report.fail(b"f", "why")
     facts = compact.describe(report)
     assert documented("### keelfs compact --json") == list(facts)
 
 
 def test_the_json_of_the_benchmark() -> None:
-    assert documented("### keelfs client bench --json") == list(Row._fields)
+    assert documented("### keelfs client bench --json") == list(Measurement._fields)
 
 
 def test_the_json_of_the_changelog() -> None:

@@ -32,7 +32,7 @@ from keelfs.base.background import spawn
 from keelfs.base.errors import ClientError
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access import grant as grants
 from keelfs.protos.lease_times import LEASE_S
@@ -124,7 +124,7 @@ class Run:
             self.missed.append(f"{what}: {found}, not {wanted}")
 
 
-async def _fill(url: VolumeUrl, access: Access, files: int) -> None:
+async def _fill(url: VolumeUrl, access: ConnectionSecurity, files: int) -> None:
     client = await MetaClient.connect(url, "maker", access=access)
     parent = client.root
     for name in (CLAIM.encode(), DIRECTORY):
@@ -196,7 +196,7 @@ def _run(home: Path, options: argparse.Namespace, stack: contextlib.ExitStack) -
     with contextlib.closing(nodes.admin()) as admin:
         admin.add_grant(grants.encode(grants.Grant(CLASS, grants.Role.MOUNT, VOLUME)))
     servers = ",".join(nodes.addresses().values())
-    url, access, mount = VolumeUrl.parse(f"keel://{servers}/{VOLUME}"), Access(nodes.tls.context()), home / "mnt"
+    url, access, mount = VolumeUrl.parse(f"keel://{servers}/{VOLUME}"), ConnectionSecurity(nodes.tls.context()), home / "mnt"
     asyncio.run(_fill(url, access, options.files))
     mount.mkdir()
     stack.callback(programs.stop, [spawn(["mount", str(url), str(mount), "--cache-dir", f"{mount}.cache"], home / "mount.log")])

@@ -26,7 +26,7 @@ from bench.sessions.shared_time import SharedTime
 from bench.sessions.simulated import SimulatedMount
 from keelfs.base import descriptor_limit
 from keelfs.base.log import configure_logs
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.settings import settings
@@ -90,13 +90,13 @@ class _Mounts:
             self._access = [settings().access(url.addresses)] * len(self._numbers)
         else:
             tls = ClientTlsFiles(signer.with_name("ca.crt")).context()
-            self._access = [Access(tls, token=TokenSource(one)) for one in _tokens(signer, url, self._numbers)]
+            self._access = [ConnectionSecurity(tls, token=TokenSource(one)) for one in _tokens(signer, url, self._numbers)]
 
     async def attach(self, state: str = "busy") -> int:
         """Start the mounts, a few at a time. `state`: what they report, "busy" or "idle". Returns the number of sessions."""
         starting, clock = asyncio.Semaphore(_STARTING), SharedTime()
 
-        async def mount(number: int, access: Access) -> SimulatedMount:
+        async def mount(number: int, access: ConnectionSecurity) -> SimulatedMount:
             async with starting:
                 name = f"{reports.host_of(number)}:/mnt/data"
                 made = await SimulatedMount.connect(self._url, name, access=access, clock=clock)

@@ -23,7 +23,7 @@ from keelfs.client.session.events import DORMANT, EXPIRED
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.placement import AUTO
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.statistics.reports import INTERVAL_S
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protos import meta_pb2 as pb
@@ -57,7 +57,7 @@ class SimulatedMount:
         meta.events.reset.subscribe(self._reset)
 
     @classmethod
-    async def connect(cls, url: VolumeUrl, name: str, *, access: Access, clock: SharedTime) -> SimulatedMount:
+    async def connect(cls, url: VolumeUrl, name: str, *, access: ConnectionSecurity, clock: SharedTime) -> SimulatedMount:
         options = pb.Attach(leases=True)
         meta = await MetaClient.connect(url, name, access=access, options=options, node=AUTO, clock=clock, timeouts=_TIMEOUTS)
         return cls(meta, clock)

@@ -33,7 +33,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all, result_of
 from keelfs.base.workers import Workers
 from keelfs.client.operations import FATTR_SIZE, Caller, Operations
-from keelfs.client.statistics.meter import Lane, RequestMeter
+from keelfs.client.statistics.meter import MeterLane, RequestMeter
 from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
@@ -48,7 +48,17 @@ from keelfs.fuseclient.kernel.negotiation import (
     negotiate,
 )
 from keelfs.fuseclient.kernel.protocol import InitFlag, Opcode
-from keelfs.fuseclient.kernel.routes import AFTER_PAGES, DESCRIBED, GONE, OnSignal, Port, Reply, Route, kept_name, routes
+from keelfs.fuseclient.kernel.routes import (
+    AFTER_PAGES,
+    DESCRIBED,
+    GONE,
+    OnSignal,
+    Reply,
+    Route,
+    RouteContext,
+    kept_name,
+    routes,
+)
 from keelfs.fuseclient.kernel.waiting import UNINTERRUPTED, Attempt, CallerWatch, Pending
 
 log = get_logger(__name__)
@@ -98,9 +108,9 @@ class KernelDriver:
         self._options = options or DriverOptions()
         self._unmount = unmount
         totals = None if meter is None else meter.totals
-        self._port = Port(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
+        self._port = RouteContext(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
         self._meter = meter
-        self._lanes: dict[int, Lane] = {}  # by opcode, for requests that are answered at once
+        self._lanes: dict[int, MeterLane] = {}  # by opcode, for requests that are answered at once
         self._totals = self._port.totals
         self._refusal = (0, 0)  # the last one: request and errno
         self._notifier = self._port.notifier
@@ -311,7 +321,7 @@ class KernelDriver:
         request: Any,
         caller: Caller,
         awaitable: Awaitable[Any],
-        port: Port | None = None,
+        port: RouteContext | None = None,
     ) -> None:
         # A future needs no task, and a completed one not even an iteration of the event loop.
         future = awaitable if isinstance(awaitable, asyncio.Future) else asyncio.ensure_future(awaitable, loop=self._loop)

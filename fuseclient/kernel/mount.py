@@ -66,7 +66,7 @@ class MountOptions:
         return "fsname=" + self.fsname.replace("\\", "\\\\").replace(",", "\\,")
 
 
-class Mount:
+class KernelMount:
     """A mount made by this process, and its descriptor. `unmount` may be called from any thread, more than once."""
 
     def __init__(self, path: str, fd: int, device: str | None) -> None:
@@ -106,20 +106,20 @@ def read_ahead_kib(pages_limit: Path = PAGES_LIMIT) -> int:
     return min(pages * PAGE_BYTES, MAX_READ_BYTES) >> 10
 
 
-def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = None) -> Mount:
-    """Mount on a directory. Serve `Mount.fd` soon: until INIT is answered, every access to the mount waits."""
+def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = None) -> KernelMount:
+    """Mount on a directory. Serve `KernelMount.fd` soon: until INIT is answered, every access to the mount waits."""
     chosen = options or MountOptions()
     path = check_mountpoint(mountpoint, chosen)
     fd = _mount_as_root(path, chosen) if os.geteuid() == 0 else _mount_with_helper(path, chosen)
     at = mounted_at(path)
-    return Mount(path, fd, at.device if at else None)
+    return KernelMount(path, fd, at.device if at else None)
 
 
-def mount_over(path: str, options: MountOptions) -> Mount:
+def mount_over(path: str, options: MountOptions) -> KernelMount:
     """As root, mount on an absolute path without looking at it. So a dead mount may be there; it stays below the new one."""
     fd = _mount_as_root(path, options)
     at = mounted_at(path)
-    return Mount(path, fd, at.device if at else None)
+    return KernelMount(path, fd, at.device if at else None)
 
 
 def check_mountpoint(mountpoint: str | os.PathLike[str], options: MountOptions) -> str:

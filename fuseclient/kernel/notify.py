@@ -75,7 +75,7 @@ def _message(kind: Notify, body: bytes) -> bytes:
     return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(body), kind, 0) + body
 
 
-class Channel(Protocol):
+class NotifyChannel(Protocol):
     """Takes notifications to the kernel. Several threads use it."""
 
     def send(self, message: bytes) -> None:
@@ -97,7 +97,7 @@ class DeviceChannel:
         os.close(self._fd)
 
 
-class Names:
+class NameNotifier:
     """The queue of notifications about names, and the thread that writes them. A blocked one delays those after it."""
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
@@ -164,7 +164,7 @@ class KernelNotifier:
     """Sends the notifications of one mount. `dentries` is None if the driver does not track names; they must then expire within
     CACHED_S."""
 
-    def __init__(self, channel: Channel, nodes: NodeTable, dentries: Dentries | None) -> None:
+    def __init__(self, channel: NotifyChannel, nodes: NodeTable, dentries: Dentries | None) -> None:
         self._channel = channel
         self._nodes = nodes
         self._dentries = dentries
@@ -174,8 +174,8 @@ class KernelNotifier:
         self._expired_s = 0.0  # when the outdated names of which the kernel was not told will have expired
         self.pages = PageDrops(self._drop)  # contents of files, listings of directories
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
-        self.names = Names(self._write)
-        self.former_names = Names(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
+        self.names = NameNotifier(self._write)
+        self.former_names = NameNotifier(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
         self.ends = FileEnds(self.pages, partial(inval_inode, data=True))
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()

@@ -35,7 +35,7 @@ _STATX_FLAGS: Final = IMMUTABLE_FL | APPEND_FL | NODUMP_FL  # STATX_ATTR_* have 
 _ERRNO_MAX: Final = 511  # the kernel ignores replies with larger ones, and the request hangs
 
 
-class Listing(NamedTuple):
+class ReaddirPlusReply(NamedTuple):
     """The body of a READDIRPLUS reply, and the entries to which it gives the kernel a reference."""
 
     body: bytes
@@ -235,7 +235,7 @@ class Replies:
         entry = _ENTRY_START(_CREATE_BYTES, 0, unique, nodeid) + self._rest(attr.raw) + attr.raw[:88]
         return entry + _OPEN(file.fh, _open_flags(file), file.backing)
 
-    def directory_plus(self, items: Sequence[DirItem], size_max: int) -> Listing:
+    def directory_plus(self, items: Sequence[DirItem], size_max: int) -> ReaddirPlusReply:
         """The body of a READDIRPLUS reply, with as many entries as fit.
 
         Entries without attributes, "." and ".." have the node id 0: the kernel lists them without taking a reference.
@@ -254,4 +254,4 @@ class Replies:
                 raw = attr.raw
                 pieces.append(raw[:8] + self._rest(raw) + raw[:88] + _DIRENT(ino, cookie, len(name), kind) + name + padding)
                 referenced.append((name, attr))
-        return Listing(b"".join(pieces), referenced)
+        return ReaddirPlusReply(b"".join(pieces), referenced)

@@ -36,7 +36,7 @@ from keelfs.client.operations import (
     Opened,
     Operations,
 )
-from keelfs.client.statistics.meter import Totals
+from keelfs.client.statistics.meter import MountTotals
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.fuseclient.kernel import codec, file_attributes, replies
 from keelfs.fuseclient.kernel import protocol as p
@@ -53,7 +53,7 @@ Reply: TypeAlias = "bytes | list[Buffer]"
 _CALLERS_MAX: Final = 1000
 
 
-class Port:
+class RouteContext:
     """The parts of a mount that the routes use: its operations, its replies, and the inodes that the kernel references."""
 
     def __init__(
@@ -62,7 +62,7 @@ class Port:
         fd: int,
         *,
         suid: bool = False,
-        totals: Totals | None = None,
+        totals: MountTotals | None = None,
         nodes: type[NodeTable] = NodeTable,
     ) -> None:
         """`suid`: set-id bits take effect on this mount."""
@@ -74,7 +74,7 @@ class Port:
         self.pages = self.notifier.pages
         self.suid = suid
         self.caches_listings = False  # set by the driver, if the kernel can
-        self.totals = totals or Totals()
+        self.totals = totals or MountTotals()
         self.programs = Programs()
         self.set_id: set[int] = set()  # inodes that were sent with set-id bits
         #: By the process whose last lookup could not drop a moved directory's former name: that directory, and the name.
@@ -112,7 +112,7 @@ class Port:
         usual = self.replies
         return self._contended if usual is self._usual and self.dentries.is_contended(directory) else usual
 
-    def doubtful(self) -> Port:
+    def doubtful(self) -> RouteContext:
         """The same port for an answer that was delayed: it may be out of date, so the kernel must not cache it."""
         other = copy.copy(self)
         other.is_doubtful = True
@@ -134,9 +134,9 @@ class Port:
         self.operations.locks.release(ino, fh)
 
 
-Call: TypeAlias = "Callable[[Port, int, Any, Caller], Any]"
-Encode: TypeAlias = "Callable[[Port, int, int, Any, Any], Reply]"
-Undo: TypeAlias = "Callable[[Port, int, Any], None]"
+Call: TypeAlias = "Callable[[RouteContext, int, Any, Caller], Any]"
+Encode: TypeAlias = "Callable[[RouteContext, int, int, Any, Any], Reply]"
+Undo: TypeAlias = "Callable[[RouteContext, int, Any], None]"
 
 
 class OnSignal(enum.Enum):
@@ -160,7 +160,7 @@ class Route:
 # --- calls: names
 
 
-def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
+def _lookup(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     if r.name == b".":  # a file handle without a cached name (open_by_handle_at, NFS); the inode need not be a directory
         return port.operations.attributes.getattr(ino, None)
     if port.moved and caller.pid in port.moved:
@@ -171,13 +171,13 @@ def _lookup(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
     return _await_lookup(port, ino, r, caller, found)
 
 
-async def _lookup_after_drop(port: Port, ino: int, r: codec.Named, caller: Caller) -> Attr | None:
+async def _lookup_after_drop(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Attr | None:
     await port.notifier.drop_former_name(*port.moved.pop(caller.pid), locked=ino)
     return await _await_lookup(port, ino, r, caller, port.operations.names.lookup(ino, r.name, caller))
 
 
 async def _await_lookup(
-    port: Port, ino: int, r: codec.Named, caller: Caller, found: Attr | Awaitable[Attr | None] | None
+    port: RouteContext, ino: int, r: codec.Named, caller: Caller, found: Attr | Awaitable[Attr | None] | None
 ) -> Attr | None:
     """Finish a lookup. If it finds a directory that the kernel has in another parent, drop that name first (dentries.py)."""
     known = port.dentries.get(ino, r.name)
@@ -195,46 +195,46 @@ async def _await_lookup(
     return attr
 
 
-def _kills(port: Port, ino: int, caller: Caller) -> bool:
+def _kills(port: RouteContext, ino: int, caller: Caller) -> bool:
     """Whether the change clears set-id bits although the kernel does not request it: overlayfs, for example, makes its users'
     changes with credentials of its own."""
     return ino in port.set_id and not keeps_set_id(caller)
 
 
-def _create(port: Port, ino: int, r: codec.Create, caller: Caller) -> Any:
+def _create(port: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any:
     flags = r.flags | OPEN_KILL_PRIV if r.open_flags & p.OPEN_KILL_SUIDGID else r.flags
     return port.operations.io.create(ino, r.name, r.mode, r.umask, flags, caller)
 
 
-def _tmpfile(port: Port, ino: int, r: codec.Create, caller: Caller) -> Any:
+def _tmpfile(port: RouteContext, ino: int, r: codec.Create, caller: Caller) -> Any:
     return port.operations.io.tmpfile(ino, r.mode, r.umask, r.flags, caller)
 
 
-def _mkdir(port: Port, ino: int, r: codec.Mkdir, caller: Caller) -> Any:
+def _mkdir(port: RouteContext, ino: int, r: codec.Mkdir, caller: Caller) -> Any:
     return port.operations.names.mkdir(ino, r.name, r.mode, r.umask, caller)
 
 
-def _mknod(port: Port, ino: int, r: codec.Mknod, caller: Caller) -> Any:
+def _mknod(port: RouteContext, ino: int, r: codec.Mknod, caller: Caller) -> Any:
     return port.operations.names.mknod(ino, r.name, r.mode, r.umask, r.rdev, caller)
 
 
-def _symlink(port: Port, ino: int, r: codec.Symlink, caller: Caller) -> Any:
+def _symlink(port: RouteContext, ino: int, r: codec.Symlink, caller: Caller) -> Any:
     return port.operations.names.symlink(ino, r.name, r.target, caller)
 
 
-def _link(port: Port, ino: int, r: codec.Link, caller: Caller) -> Any:
+def _link(port: RouteContext, ino: int, r: codec.Link, caller: Caller) -> Any:
     return port.operations.names.link(port.nodes.ino(r.oldnodeid), ino, r.name, caller)
 
 
-def _unlink(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
+def _unlink(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     return port.operations.names.unlink(ino, r.name, caller)
 
 
-def _rmdir(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
+def _rmdir(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     return port.operations.names.rmdir(ino, r.name, caller)
 
 
-def _rename(port: Port, ino: int, r: codec.Rename, caller: Caller) -> Any:
+def _rename(port: RouteContext, ino: int, r: codec.Rename, caller: Caller) -> Any:
     target = port.nodes.ino(r.newdir)
     places = (ino, r.name), (target, r.newname)
     port.dentries.before_rename(*places)
@@ -256,7 +256,7 @@ async def _sparing_target(renaming: Awaitable[None]) -> None:
         raise
 
 
-def _readlink(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
+def _readlink(port: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
     return port.operations.names.readlink(ino)
 
 
@@ -266,7 +266,7 @@ _COUNT_MAX: Final = 1 << 31  # a multiple of the page size
 _NOT_A_CHANGE: Final = ~(p.FATTR_FH | p.FATTR_LOCKOWNER)
 
 
-def _getattr(port: Port, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
+def _getattr(port: RouteContext, ino: int, r: codec.GetAttr, caller: Caller) -> Any:
     port.notifier.old_acls.discard(ino)
     if r.getattr_flags & p.GETATTR_FH:
         return port.operations.attributes.getattr(ino, r.fh)
@@ -290,7 +290,7 @@ def signed_ns(seconds: int, nanoseconds: int) -> int:
     return seconds * 1_000_000_000 + nanoseconds
 
 
-def _setattr(port: Port, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
+def _setattr(port: RouteContext, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     valid = r.valid & _NOT_A_CHANGE
     if valid & FATTR_SIZE and _kills(port, ino, caller):
         valid |= FATTR_KILL_SUIDGID
@@ -307,44 +307,44 @@ def _setattr(port: Port, ino: int, r: codec.SetAttr, caller: Caller) -> Any:
     return port.operations.attributes.setattr(ino, changes, r.fh if r.valid & p.FATTR_FH else None, caller)
 
 
-def _statx(port: Port, ino: int, r: codec.Statx, caller: Caller) -> Any:
+def _statx(port: RouteContext, ino: int, r: codec.Statx, caller: Caller) -> Any:
     port.notifier.old_acls.discard(ino)
     return port.operations.attributes.getattr(ino, r.fh if r.getattr_flags & p.GETATTR_FH else None)
 
 
-def _ioctl(port: Port, ino: int, r: codec.Ioctl, caller: Caller) -> Any:
+def _ioctl(port: RouteContext, ino: int, r: codec.Ioctl, caller: Caller) -> Any:
     return file_attributes.call(port.operations, ino, r, caller)
 
 
-def _access(port: Port, ino: int, r: codec.Access, caller: Caller) -> Any:
+def _access(port: RouteContext, ino: int, r: codec.Access, caller: Caller) -> Any:
     return port.operations.attributes.access(ino, r.mask, caller)
 
 
-def _getxattr(port: Port, ino: int, r: codec.GetXattr, caller: Caller) -> Any:
+def _getxattr(port: RouteContext, ino: int, r: codec.GetXattr, caller: Caller) -> Any:
     return port.operations.attributes.getxattr(ino, r.name, caller)
 
 
-def _listxattr(port: Port, ino: int, r: codec.ListXattr, caller: Caller) -> Any:
+def _listxattr(port: RouteContext, ino: int, r: codec.ListXattr, caller: Caller) -> Any:
     return port.operations.attributes.listxattr(ino, caller)
 
 
-def _setxattr(port: Port, ino: int, r: codec.SetXattr, caller: Caller) -> Any:
+def _setxattr(port: RouteContext, ino: int, r: codec.SetXattr, caller: Caller) -> Any:
     kill_sgid = bool(r.setxattr_flags & p.SETXATTR_ACL_KILL_SGID)
     return port.operations.attributes.setxattr(ino, r.name, r.value, r.flags, caller, kill_sgid)
 
 
-def _removexattr(port: Port, ino: int, r: codec.Named, caller: Caller) -> Any:
+def _removexattr(port: RouteContext, ino: int, r: codec.Named, caller: Caller) -> Any:
     return port.operations.attributes.removexattr(ino, r.name, caller)
 
 
-def _statfs(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
+def _statfs(port: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
     return port.operations.attributes.statfs(ino)
 
 
 # --- calls: files and directories
 
 
-def _open(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
+def _open(port: RouteContext, ino: int, r: codec.Open, caller: Caller) -> Any:
     flags = r.flags
     if r.open_flags & p.OPEN_KILL_SUIDGID or (flags & os.O_TRUNC and _kills(port, ino, caller)):
         flags |= OPEN_KILL_PRIV
@@ -354,17 +354,17 @@ def _open(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
     return opening
 
 
-async def _open_program(port: Port, ino: int, opening: Opened | Awaitable[Opened], caller: Caller) -> Opened:
+async def _open_program(port: RouteContext, ino: int, opening: Opened | Awaitable[Opened], caller: Caller) -> Opened:
     file = await opening if isinstance(opening, Awaitable) else opening
     port.programs.opened(ino, file.fh, caller.pid)
     return file
 
 
-def _read(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
+def _read(port: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
     return port.operations.io.read(ino, r.fh, r.offset, r.size)
 
 
-def _write(port: Port, ino: int, r: codec.Write, caller: Caller) -> Any:
+def _write(port: RouteContext, ino: int, r: codec.Write, caller: Caller) -> Any:
     # Releasing the view makes later accesses fail. Otherwise they would read the next request.
     with r.data as data:
         kill_priv = bool(r.write_flags & _KILLS) or _kills(port, ino, caller)
@@ -375,32 +375,32 @@ def _write(port: Port, ino: int, r: codec.Write, caller: Caller) -> Any:
 _KILLS: Final = p.WRITE_KILL_SUIDGID | p.WRITE_CACHE
 
 
-def _flush(port: Port, ino: int, r: codec.Flush, caller: Caller) -> Any:
+def _flush(port: RouteContext, ino: int, r: codec.Flush, caller: Caller) -> Any:
     return port.operations.locks.flush(ino, r.fh, r.lock_owner)
 
 
-def _fsync(port: Port, ino: int, r: codec.Fsync, caller: Caller) -> Any:
+def _fsync(port: RouteContext, ino: int, r: codec.Fsync, caller: Caller) -> Any:
     return port.operations.fsync(ino, r.fh, bool(r.fsync_flags & p.FSYNC_FDATASYNC))
 
 
-def _release(port: Port, ino: int, r: codec.Release, caller: Caller) -> Any:
+def _release(port: RouteContext, ino: int, r: codec.Release, caller: Caller) -> Any:
     port.close(ino, r.fh)
 
 
-def _lseek(port: Port, ino: int, r: codec.Lseek, caller: Caller) -> Any:
+def _lseek(port: RouteContext, ino: int, r: codec.Lseek, caller: Caller) -> Any:
     return port.operations.io.lseek(ino, r.fh, r.offset, r.whence)
 
 
-def _fallocate(port: Port, ino: int, r: codec.Fallocate, caller: Caller) -> Any:
+def _fallocate(port: RouteContext, ino: int, r: codec.Fallocate, caller: Caller) -> Any:
     return port.operations.io.fallocate(ino, r.fh, r.offset, r.length, r.mode, caller)
 
 
-def _copy_file_range(port: Port, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
+def _copy_file_range(port: RouteContext, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
     target = port.nodes.ino(r.nodeid_out)
     return port.operations.io.copy_range(ino, r.fh, r.offset, target, r.fh_out, r.offset_out, r.length, caller)
 
 
-def _copy_file_range_32(port: Port, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
+def _copy_file_range_32(port: RouteContext, ino: int, r: codec.CopyFileRange, caller: Caller) -> Any:
     """Limit the length: the reply has only 32 bits for the count."""
     return _copy_file_range(port, ino, r._replace(length=min(r.length, _COUNT_MAX)), caller)
 
@@ -414,15 +414,15 @@ def _range(r: codec.Lk) -> LockRange:
     return LockRange(r.owner, kind, r.type, r.start, r.end, r.pid)
 
 
-def _getlk(port: Port, ino: int, r: codec.Lk, caller: Caller) -> Any:
+def _getlk(port: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> Any:
     return port.operations.locks.getlk(ino, r.fh, _range(r))
 
 
-def _setlk(port: Port, ino: int, r: codec.Lk, caller: Caller) -> Any:
+def _setlk(port: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> Any:
     return port.operations.locks.setlk(ino, r.fh, _range(r), wait=False)
 
 
-async def _setlkw(port: Port, ino: int, r: codec.Lk, caller: Caller) -> None:
+async def _setlkw(port: RouteContext, ino: int, r: codec.Lk, caller: Caller) -> None:
     lock = _range(r)
     if lock.kind == LOCK_RECORD and await locks_open_file(caller.pid):
         lock = lock._replace(pid=0)
@@ -431,27 +431,27 @@ async def _setlkw(port: Port, ino: int, r: codec.Lk, caller: Caller) -> None:
         await waiting
 
 
-def _opendir(port: Port, ino: int, r: codec.Open, caller: Caller) -> Any:
+def _opendir(port: RouteContext, ino: int, r: codec.Open, caller: Caller) -> Any:
     return port.operations.listings.opendir(ino, caller)
 
 
-def _readdir(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
+def _readdir(port: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
     return port.operations.listings.readdir(ino, r.fh, r.offset, plus=False)
 
 
-def _readdirplus(port: Port, ino: int, r: codec.Read, caller: Caller) -> Any:
+def _readdirplus(port: RouteContext, ino: int, r: codec.Read, caller: Caller) -> Any:
     return port.operations.listings.readdir(ino, r.fh, r.offset, plus=True)
 
 
-def _releasedir(port: Port, ino: int, r: codec.Release, caller: Caller) -> Any:
+def _releasedir(port: RouteContext, ino: int, r: codec.Release, caller: Caller) -> Any:
     port.operations.listings.releasedir(ino, r.fh)
 
 
-def _syncfs(port: Port, ino: int, r: codec.Empty, caller: Caller) -> Any:
+def _syncfs(port: RouteContext, ino: int, r: codec.Empty, caller: Caller) -> Any:
     return port.operations.syncfs()
 
 
-def _fsyncdir(port: Port, ino: int, r: codec.Fsync, caller: Caller) -> Any:
+def _fsyncdir(port: RouteContext, ino: int, r: codec.Fsync, caller: Caller) -> Any:
     return port.operations.fsyncdir(ino, r.fh)
 
 
@@ -463,11 +463,11 @@ def _only(encode: Callable[[int, Any], bytes]) -> Encode:
     return lambda port, unique, ino, r, value: encode(unique, value)
 
 
-def _done(port: Port, unique: int, ino: int, r: Any, value: None) -> Reply:
+def _done(port: RouteContext, unique: int, ino: int, r: Any, value: None) -> Reply:
     return replies.done(unique)
 
 
-def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
+def _naming(port: RouteContext, parent: int, name: bytes, attr: Attr) -> Replies:
     """Record that the kernel gets a name and a reference to its inode. Returns the replies to use."""
     chosen = (port.doubtful() if port.doubts_acls and port.notifier.has_old_acls(attr.ino) else port).replies_in(parent)
     port.nodes.add(attr.ino)
@@ -480,20 +480,20 @@ def _naming(port: Port, parent: int, name: bytes, attr: Attr) -> Replies:
 _NO_NAMES: Final = (b".", b"..", b"/")
 
 
-def _entry(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
+def _entry(port: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
     return _naming(port, ino, r.name, attr).entry(unique, port.nodes.nodeid(attr.ino), attr)
 
 
-def _looked_up(port: Port, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
+def _looked_up(port: RouteContext, unique: int, ino: int, r: codec.Named, attr: Attr | None) -> Reply:
     if attr is not None:
         return _entry(port, unique, ino, r, attr)
     port.dentries.remove(ino, r.name)
     return port.replies.absent(unique)
 
 
-def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
+def kept_name(port: RouteContext, unique: int, ino: int, r: codec.Named, code: int) -> bytes | None:
     """The reply to a LOOKUP that has failed although the name may still exist, if the kernel has that name. An error would
     detach the mounts below it. The kernel ignores the reply's attributes, so its next request fails in place of this one."""
     known = port.dentries.get(ino, r.name) if port.caches_names else None  # otherwise the error may depend on the caller
@@ -506,23 +506,23 @@ def kept_name(port: Port, unique: int, ino: int, r: codec.Named, code: int) -> b
     return replies.same_entry(unique, known[0], known[2])
 
 
-def _created(port: Port, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
+def _created(port: RouteContext, unique: int, ino: int, r: codec.Create, value: tuple[Attr, Opened]) -> Reply:
     attr, file = value
     return _naming(port, ino, r.name, attr).created(unique, port.nodes.nodeid(attr.ino), attr, file)
 
 
-def _loses_name(port: Port, parent: int, name: bytes) -> None:
+def _loses_name(port: RouteContext, parent: int, name: bytes) -> None:
     if port.notifier.ends.old_sizes and (known := port.dentries.get(parent, name)) is not None:
         port.notifier.changed_here(known[0])
 
 
-def _removed(port: Port, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
+def _removed(port: RouteContext, unique: int, ino: int, r: codec.Named, value: None) -> Reply:
     _loses_name(port, ino, r.name)
     port.dentries.remove(ino, r.name)
     return replies.done(unique)
 
 
-def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
+def _renamed(port: RouteContext, unique: int, ino: int, r: codec.Rename, value: None) -> Reply:
     old, new, is_exchange = (ino, r.name), (port.nodes.ino(r.newdir), r.newname), bool(r.flags & RENAME_EXCHANGE)
     _loses_name(port, *new)
     for source, target in ((old, new), (new, old)) if is_exchange else ((old, new),):
@@ -532,29 +532,29 @@ def _renamed(port: Port, unique: int, ino: int, r: codec.Rename, value: None) ->
     return replies.done(unique)
 
 
-def _attr(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
+def _attr(port: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
     return port.replies.attr(unique, attr)
 
 
-def _changed(port: Port, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
+def _changed(port: RouteContext, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
     """For replies whose attributes the kernel caches even if told not to."""
     port.set_id.discard(attr.ino)
     return _attr(port, unique, ino, r, attr)
 
 
-def _extended(port: Port, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
+def _extended(port: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Reply:
     if port.pages.busy:
         port.notifier.overtake(attr.ino)
     return port.replies.statx(unique, attr)
 
 
-def _inode_flags(port: Port, unique: int, ino: int, r: codec.Ioctl, flags: int) -> Reply:
+def _inode_flags(port: RouteContext, unique: int, ino: int, r: codec.Ioctl, flags: int) -> Reply:
     return replies.body(unique, file_attributes.answer(r, flags))
 
 
-def _sized(port: Port, unique: int, ino: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
+def _sized(port: RouteContext, unique: int, ino: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
     """A caller whose buffer size is 0 gets the length; one whose buffer is too small gets ERANGE."""
     if r.size == 0:
         return replies.length(unique, len(value))
@@ -563,11 +563,11 @@ def _sized(port: Port, unique: int, ino: int, r: codec.GetXattr | codec.ListXatt
     return replies.body(unique, value)
 
 
-def _data(port: Port, unique: int, ino: int, r: codec.Read, pieces: Sequence[Buffer]) -> Reply:
+def _data(port: RouteContext, unique: int, ino: int, r: codec.Read, pieces: Sequence[Buffer]) -> Reply:
     return replies.buffers(unique, pieces, r.size)
 
 
-def _written(port: Port, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
+def _written(port: RouteContext, unique: int, ino: int, r: codec.Write, size: int) -> Reply:
     port.totals.written_bytes += size
     port.notifier.changed_here(ino)
     if size < r.size and r.write_flags & p.WRITE_CACHE:
@@ -576,28 +576,28 @@ def _written(port: Port, unique: int, ino: int, r: codec.Write, size: int) -> Re
     return replies.written(unique, size)
 
 
-def _allocated(port: Port, unique: int, ino: int, r: object, value: None) -> Reply:
+def _allocated(port: RouteContext, unique: int, ino: int, r: object, value: None) -> Reply:
     port.notifier.changed_here(ino)
     return replies.done(unique)
 
 
 def _copied(reply: Callable[[int, int], bytes]) -> Encode:
-    def encode(port: Port, unique: int, ino: int, r: codec.CopyFileRange, count: int) -> Reply:
+    def encode(port: RouteContext, unique: int, ino: int, r: codec.CopyFileRange, count: int) -> Reply:
         port.notifier.changed_here(port.nodes.ino(r.nodeid_out))
         return reply(unique, count)
 
     return encode
 
 
-def _opened_directory(port: Port, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
+def _opened_directory(port: RouteContext, unique: int, ino: int, r: codec.Open, directory: Opened) -> Reply:
     return replies.opened(unique, directory if port.caches_listings else Opened(directory.fh))
 
 
-def _listing(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
+def _listing(port: RouteContext, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     return replies.body(unique, replies.directory(items, r.size))
 
 
-def _left_to_lookups(port: Port, parent: int, items: Sequence[DirItem]) -> set[int]:
+def _left_to_lookups(port: RouteContext, parent: int, items: Sequence[DirItem]) -> set[int]:
     """The inodes whose attributes a listing must leave out. A program that needs them causes a lookup, which can wait until old
     pages are dropped, makes the kernel drop old ACLs, and moves a directory's name. A listing may silently fail to move it."""
     drops_pages, doubts_acls, notifier = port.pages.busy, port.doubts_acls, port.notifier
@@ -610,7 +610,7 @@ def _left_to_lookups(port: Port, parent: int, items: Sequence[DirItem]) -> set[i
     }
 
 
-def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
+def _listing_plus(port: RouteContext, unique: int, ino: int, r: codec.Read, items: Sequence[DirItem]) -> Reply:
     if left_out := _left_to_lookups(port, ino, items):
         items = [item._replace(attr=None) if item.ino in left_out else item for item in items]
     chosen = port.replies_in(ino)
@@ -624,25 +624,25 @@ def _listing_plus(port: Port, unique: int, ino: int, r: codec.Read, items: Seque
 # --- undoing replies that could not be delivered
 
 
-def _forget_entry(port: Port, ino: int, attr: Attr | None) -> None:
+def _forget_entry(port: RouteContext, ino: int, attr: Attr | None) -> None:
     if attr is not None:
         port.forget([(attr.ino, 1)])
 
 
-def close_file(port: Port, ino: int, file: Opened) -> None:
+def close_file(port: RouteContext, ino: int, file: Opened) -> None:
     port.close(ino, file.fh)
 
 
-def close_directory(port: Port, ino: int, directory: Opened) -> None:
+def close_directory(port: RouteContext, ino: int, directory: Opened) -> None:
     port.operations.listings.releasedir(ino, directory.fh)
 
 
-def close_created(port: Port, ino: int, made: tuple[Attr, Opened]) -> None:
+def close_created(port: RouteContext, ino: int, made: tuple[Attr, Opened]) -> None:
     attr, file = made
     port.close(attr.ino, file.fh)
 
 
-def _forget_created(port: Port, ino: int, made: tuple[Attr, Opened]) -> None:
+def _forget_created(port: RouteContext, ino: int, made: tuple[Attr, Opened]) -> None:
     close_created(port, ino, made)
     _forget_entry(port, ino, made[0])
 

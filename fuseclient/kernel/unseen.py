@@ -15,12 +15,12 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import Port, close_created, close_directory, close_file
+from keelfs.fuseclient.kernel.routes import RouteContext, close_created, close_directory, close_file
 from keelfs.fuseclient.kernel.waiting import Pending
 
 log = get_logger(__name__)
 
-_CLOSE: Final[dict[int, Callable[[Port, int, Any], None]]] = {
+_CLOSE: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
     Opcode.OPEN: close_file,
     Opcode.OPENDIR: close_directory,
     Opcode.CREATE: close_created,
@@ -28,29 +28,29 @@ _CLOSE: Final[dict[int, Callable[[Port, int, Any], None]]] = {
 }
 
 
-def _named(port: Port, ino: int, r: codec.Named | codec.Create | codec.Mkdir) -> None:
+def _named(port: RouteContext, ino: int, r: codec.Named | codec.Create | codec.Mkdir) -> None:
     port.notifier.expire_entry(ino, r.name)
 
 
-def _renamed(port: Port, ino: int, r: codec.Rename) -> None:
+def _renamed(port: RouteContext, ino: int, r: codec.Rename) -> None:
     port.notifier.expire_entry(ino, r.name)
     port.notifier.expire_entry(port.nodes.ino(r.newdir), r.newname)
 
 
-def _linked(port: Port, ino: int, r: codec.Link) -> None:
+def _linked(port: RouteContext, ino: int, r: codec.Link) -> None:
     port.notifier.expire_entry(ino, r.name)
     port.notifier.invalidate_inode(port.nodes.ino(r.oldnodeid), data=False)
 
 
-def _changed(port: Port, ino: int, r: object) -> None:
+def _changed(port: RouteContext, ino: int, r: object) -> None:
     port.notifier.invalidate_inode(ino, data=True)
 
 
-def _copied(port: Port, ino: int, r: codec.CopyFileRange) -> None:
+def _copied(port: RouteContext, ino: int, r: codec.CopyFileRange) -> None:
     port.notifier.invalidate_inode(port.nodes.ino(r.nodeid_out), data=True)
 
 
-_FORGET: Final[dict[int, Callable[[Port, int, Any], None]]] = {
+_FORGET: Final[dict[int, Callable[[RouteContext, int, Any], None]]] = {
     Opcode.SYMLINK: _named,
     Opcode.MKNOD: _named,
     Opcode.MKDIR: _named,
@@ -72,14 +72,14 @@ _FORGET: Final[dict[int, Callable[[Port, int, Any], None]]] = {
 }
 
 
-def succeeded(port: Port, opcode: int, ino: int, value: Any) -> None:
+def succeeded(port: RouteContext, opcode: int, ino: int, value: Any) -> None:
     """Close what the operation opened: the kernel never got the handle."""
     close = _CLOSE.get(opcode)
     if close is not None:
         close(port, ino, value)
 
 
-def ended(port: Port, opcode: int, ino: int, request: Any) -> None:
+def ended(port: RouteContext, opcode: int, ino: int, request: Any) -> None:
     """Invalidate what the kernel has cached, also after a failure: the change may have been made all the same."""
     forget = _FORGET.get(opcode)
     if forget is not None:

@@ -26,7 +26,7 @@ from keelfs.client.operations import Caller
 from keelfs.fuseclient.kernel.callers import is_dying, is_exiting, was_killed
 from keelfs.fuseclient.kernel.dentries import KEEPS_NAME
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import OnSignal, Port, Route
+from keelfs.fuseclient.kernel.routes import OnSignal, Route, RouteContext
 
 CHANGE_GRACE_S: Final = 2.0
 EXIT_GRACE_S: Final = 5.0
@@ -53,7 +53,7 @@ class Pending(NamedTuple):
     ino: int
     request: Any
     caller: Caller
-    port: Port
+    port: RouteContext
     tick: int  # of the notifier's `invalidated`, when the wait began
     omitted_tick: int  # of its omitted invalidations
     attempt: Attempt = Attempt.FIRST
@@ -62,7 +62,7 @@ class Pending(NamedTuple):
 class CallerWatch:
     """Finds the callers of pending requests that are gone. `leave` answers such a request with an errno, and removes it."""
 
-    def __init__(self, pending: Mapping[int, Pending], port: Port, leave: Callable[[int, int], None]) -> None:
+    def __init__(self, pending: Mapping[int, Pending], port: RouteContext, leave: Callable[[int, int], None]) -> None:
         self.exits = Alarm(self._look_for_exits)
         self._pending = pending
         self._port = port

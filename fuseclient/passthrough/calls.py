@@ -26,7 +26,7 @@ from keelfs.client.files.open_files import flags_of
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges, Caller, DirItem, LockRange, Opened, Operations, OperationsWrapper
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN, Copies
-from keelfs.fuseclient.passthrough.copy import Copy
+from keelfs.fuseclient.passthrough.copy import LocalCopy
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.lease_times import TRUSTED_S
 
@@ -117,7 +117,7 @@ class PassthroughCalls(OperationsWrapper):
         self._read_bytes.put(ino, (self._read_bytes.get(ino) or 0) + size)
         return self._inner.io.read(ino, fh, offset, size)
 
-    async def _read_copy(self, copy: Copy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
+    async def _read_copy(self, copy: LocalCopy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
         """Only the copy has what was written through mappings."""
         if await copy.caught_up():
             return [await copy.read(offset, size)]
@@ -136,7 +136,7 @@ class PassthroughCalls(OperationsWrapper):
         writing = self._inner.written_before(ino, fh, offset, count)
         return self._written(self._in_use[ino], fh, offset, count, writing) if ino in self._in_use else writing
 
-    async def _written(self, copy: Copy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
+    async def _written(self, copy: LocalCopy, fh: int, start: int, size: int, writing: int | Awaitable[int]) -> int:
         try:
             count = await result_of(writing)
         finally:  # the data path may have taken the data before an error

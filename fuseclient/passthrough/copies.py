@@ -23,7 +23,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.fuseclient.kernel.replies import is_set_id
 from keelfs.fuseclient.passthrough.backing import Registrar
-from keelfs.fuseclient.passthrough.copy import Copy, Parts
+from keelfs.fuseclient.passthrough.copy import LocalCopy, Parts
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
 from keelfs.fuseclient.passthrough.directory import CopyDirectory
 from keelfs.fuseclient.passthrough.handles import KernelHandles
@@ -67,8 +67,8 @@ class Copies:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.handles = KernelHandles(parts.records)
-        self.table: dict[int, Copy] = {}
-        self.in_use: dict[int, Copy] = {}
+        self.table: dict[int, LocalCopy] = {}
+        self.in_use: dict[int, LocalCopy] = {}
         self._parts = parts
         self._directory = directory
         self._registrar = registrar
@@ -104,7 +104,7 @@ class Copies:
         await self._measure()
         path = self._directory.path / str(ino)
         local = await self._parts.in_thread(partial(CopyFile, path, is_new=False, is_exposed=record.is_exposed))
-        copy = self.table[ino] = Copy(ino, local, record, self._parts, self._reserve, is_inherited=True)
+        copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=True)
         if self.handles.backing(ino) or record.is_exposed or local.has_users():
             try:
                 fh = await self._parts.io.open_own(ino)
@@ -199,7 +199,7 @@ class Copies:
                 _log.warning(f"this mount cannot use passthrough: {_REMEDIES[error.errno]}", why=error.strerror)
             raise
         self._parts.records.set_copy(ino, record)
-        copy = self.table[ino] = Copy(ino, local, record, self._parts, self._reserve, is_inherited=False)
+        copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=False)
         copy.used_s = self._clock()
         if self._is_written(ino) or not await copy.follow():  # from here on, a write drops the copy
             self.drop(copy)
@@ -243,7 +243,7 @@ class Copies:
             self.drop(copy)
         return True
 
-    def drop(self, copy: Copy) -> None:
+    def drop(self, copy: LocalCopy) -> None:
         """No handle or mapping may use the copy."""
         if self.table.get(copy.ino) is copy:
             del self.table[copy.ino]
@@ -274,7 +274,7 @@ class Copies:
 
     # use
 
-    async def verified(self, ino: int) -> Copy | None:
+    async def verified(self, ino: int) -> LocalCopy | None:
         """The copy of an open file, if it is complete and current. An outdated one is dropped, unless it is in use."""
         copy = self.table.get(ino)
         if copy is None or not copy.is_filled:
@@ -285,11 +285,11 @@ class Copies:
         copy.used_s = self._clock()
         return copy if is_current and self.table.get(ino) is copy else None
 
-    def use(self, copy: Copy) -> None:
+    def use(self, copy: LocalCopy) -> None:
         copy.use()
         self.in_use[copy.ino] = copy
 
-    def tend(self, copy: Copy, *, writes_back: bool = False) -> None:
+    def tend(self, copy: LocalCopy, *, writes_back: bool = False) -> None:
         """Start the work that a copy in use needs, or notice that it is no longer in use."""
         ino, local = copy.ino, copy.local
         if not local.is_exposed and not self.handles.backing(ino) and not local.has_users():
@@ -304,7 +304,7 @@ class Copies:
             elif not copy.is_current:
                 copy.follow()
 
-    def _is_unmapped(self, copy: Copy) -> bool:
+    def _is_unmapped(self, copy: LocalCopy) -> bool:
         return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
 
     def _tend_directory(self) -> None:

@@ -41,7 +41,7 @@ from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.fuseclient.passthrough.copy_file import CopyFile
-from keelfs.fuseclient.passthrough.layout import Layout, Range, differences, merged, read_layout
+from keelfs.fuseclient.passthrough.layout import FileLayout, Range, differences, merged, read_layout
 from keelfs.fuseclient.passthrough.records import CHANGING, CopyRecord, PassthroughNotes
 from keelfs.protos import meta_pb2 as pb
 
@@ -77,7 +77,7 @@ class Parts:
         return asyncio.get_running_loop().run_in_executor(self.threads, call)
 
 
-class Copy:
+class LocalCopy:
     """The file must be open while a round runs. `reserve` says whether the copy of an inode may have a size in bytes.
     `is_inherited`: an earlier worker made the copy."""
 
@@ -99,7 +99,7 @@ class Copy:
         self._parts = parts
         self._reserve = reserve
         self._fh = 0  # keeps the file open while the copy is in use
-        self._layout = None if is_inherited else Layout()
+        self._layout = None if is_inherited else FileLayout()
         self._version: int | None = None  # the data_version of `_layout`; None: in doubt
         self._missing: list[tuple[int, int, bool]] = []  # ranges to copy, and whether they were written on this mount
         self._unstored: list[Range] = []  # copied from dirty data, which may still be lost
@@ -235,7 +235,7 @@ class Copy:
             self._unstored = []
         return True
 
-    def _take(self, layout: Layout) -> None:
+    def _take(self, layout: FileLayout) -> None:
         old, file = self._layout, self._file
         if old is None:  # the ranges that an earlier worker had yet to copy are not known
             if layout.digest() != self.record.digest or file.dirty:
@@ -293,7 +293,7 @@ class Copy:
         self._require_open()
         return list(await result_of(self._file.data.read(start, end - start)))
 
-    def _still_has(self, layout: Layout) -> bool:
+    def _still_has(self, layout: FileLayout) -> bool:
         """Whether the data path reads that layout. During a truncation on this mount it has the new size already."""
         self._require_open()
         data = self._file.data

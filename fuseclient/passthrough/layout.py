@@ -20,7 +20,7 @@ Range = tuple[int, int]
 _PIECE: Final = struct.Struct("<QQQq")
 
 
-class Piece(NamedTuple):
+class LayoutExtent(NamedTuple):
     """Byte n of the file, from `start` up to `end`, is byte n + `shift` of the slice."""
 
     start: int
@@ -29,14 +29,14 @@ class Piece(NamedTuple):
     shift: int
 
 
-class Layout(NamedTuple):
+class FileLayout(NamedTuple):
     """`pieces` are sorted and disjoint. The gaps between them read as zeros."""
 
     size: int = 0
-    pieces: tuple[Piece, ...] = ()
+    pieces: tuple[LayoutExtent, ...] = ()
 
     def digest(self) -> bytes:
-        packed = (_PIECE.pack(*piece) for piece in (Piece(0, self.size, 0, 0), *self.pieces))
+        packed = (_PIECE.pack(*piece) for piece in (LayoutExtent(0, self.size, 0, 0), *self.pieces))
         return hashlib.sha256(b"".join(packed)).digest()
 
     def source(self, offset: int) -> tuple[int, int] | None:
@@ -45,7 +45,7 @@ class Layout(NamedTuple):
         return self.pieces[at][2:] if at >= 0 and offset < self.pieces[at].end else None
 
 
-def differences(old: Layout, new: Layout) -> list[Range]:
+def differences(old: FileLayout, new: FileLayout) -> list[Range]:
     """The ranges whose bytes may differ, if both files are continued with zeros."""
     borders = sorted({at for piece in (*old.pieces, *new.pieces) for at in piece[:2]})
     return merged((start, end) for start, end in pairwise(borders) if old.source(start) != new.source(start))
@@ -62,9 +62,9 @@ def merged(ranges: Iterable[Range]) -> list[Range]:
     return found
 
 
-async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, Layout | None]:
+async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, FileLayout | None]:
     """The newest attributes, and their layout: None if the file changed between two requests. Raises FsError."""
-    pieces: list[Piece] = []
+    pieces: list[LayoutExtent] = []
     first, version = 0, None
     while True:
         attr, maps = await service.read(ino, first, CHUNKS_MAX)
@@ -75,9 +75,9 @@ async def read_layout(service: MetaSliceService, ino: int) -> tuple[Attr, Layout
             for extent in maps[chunk].extents:
                 start = chunk * CHUNK_BYTES + extent.pos
                 if extent.slice != ZEROS and start < size:
-                    pieces.append(Piece(start, min(start + extent.length, size), extent.slice, extent.off - start))
+                    pieces.append(LayoutExtent(start, min(start + extent.length, size), extent.slice, extent.off - start))
         first += CHUNKS_MAX
         if not maps and first * CHUNK_BYTES < size:
             first = await service.next_chunk(ino, first)
         if first * CHUNK_BYTES >= size:
-            return attr, Layout(size, tuple(pieces))
+            return attr, FileLayout(size, tuple(pieces))

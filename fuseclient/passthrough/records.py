@@ -10,7 +10,7 @@ import struct
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.fuseclient.takeover.notes import Notes
+from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 _DIRECTORY: Final = b"passthrough"
 _COPY: Final = b"pc"  # then the inode
@@ -35,7 +35,7 @@ class CopyRecord(NamedTuple):
 class PassthroughNotes:
     """`notes`: None without takeover."""
 
-    def __init__(self, notes: Notes | None) -> None:
+    def __init__(self, notes: WorkerNotes | None) -> None:
         self._notes = notes
         self._inherited = {} if notes is None else notes.inherited
 

@@ -16,7 +16,7 @@ from keelfs.core.declaration import Successor
 from keelfs.core.operations import changes_with
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import RecordedRequests
-from keelfs.fuseclient.takeover.slots import Record, Section
+from keelfs.fuseclient.takeover.slots import Section, SlotRecord
 from keelfs.fuseclient.takeover.writes import FileWrites, RecordedWrites
 from keelfs.protos import meta_pb2 as pb
 
@@ -77,12 +77,12 @@ class RecordedChanges:
 
     # --- loading
 
-    def load_session(self, record: Record) -> None:
+    def load_session(self, record: SlotRecord) -> None:
         self._drop_session()
         self.session = SavedSession._make((*kinds.SESSION_HEAD.unpack(record.head), self._slots.data(record.slot)))
         self._session_slot = record.slot
 
-    def load(self, found: list[Record]) -> None:
+    def load(self, found: list[SlotRecord]) -> None:
         """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
         by_order: dict[int, RecordedChange] = {}
         for record in sorted(found, key=lambda one: (one.order, kinds.CHANGE_HEAD.unpack_from(one.head))):

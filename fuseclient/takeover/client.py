@@ -16,7 +16,7 @@ from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
 from keelfs.client.session.meta_client import LeaseRouter, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.declaration import Does, Successor
 from keelfs.core.footprint import NOTHING_SEEN
@@ -197,7 +197,7 @@ class WorkerSession:
         records: VolumeRecords,
         url: VolumeUrl,
         name: str,
-        access: Access,
+        access: ConnectionSecurity,
         options: pb.Attach,
         router: Callable[[MetaClient], LeaseRouter] | None,
         node: str,

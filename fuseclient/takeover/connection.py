@@ -33,7 +33,7 @@ _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class SavedConnection:
     """`source`: the volume and directory. `reply`: to INIT, in hex. `path`, `device`: of a mount that a worker has made."""
 
     source: str
@@ -54,11 +54,11 @@ class Saved:
         return self.source.rpartition(WITHOUT_OPENS)[0]
 
 
-def load_saved(directory: Path) -> Saved | None:
+def load_saved(directory: Path) -> SavedConnection | None:
     """None if the file is missing or malformed. Fields of later releases are ignored."""
     try:
         found = json.loads((directory / CONNECTION_FILE).read_text())
-        return Saved(**{name: found[name] for name in Saved.__slots__})
+        return SavedConnection(**{name: found[name] for name in SavedConnection.__slots__})
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -100,7 +100,7 @@ class FuseConnection:
     def _header(self) -> codec.Header:
         return codec.Header._make(p.IN_HEADER.unpack_from(self.buffer))
 
-    def answer_init(self, options: DriverOptions, source: str, path: str, device: str | None) -> Saved:
+    def answer_init(self, options: DriverOptions, source: str, path: str, device: str | None) -> SavedConnection:
         """Raises OSError, and ClientError if the kernel is too old."""
         header = self._header
         init = codec.decoders(0)[Opcode.INIT](memoryview(self.buffer[: header.length]), header.length)
@@ -110,7 +110,7 @@ class FuseConnection:
             self._write(replies.error(header.unique, errno.EPROTO))
             raise
         reply = replies.body(header.unique, init_reply(init, agreed, options))
-        self.saved = Saved(source, *agreed, reply.hex(), path, device)
+        self.saved = SavedConnection(source, *agreed, reply.hex(), path, device)
         replace_file(self._directory / CONNECTION_FILE, json.dumps(asdict(self.saved)))
         self._write(reply)
         return self.saved

@@ -18,7 +18,7 @@ from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import OnSignal, Port, Reply, Route
+from keelfs.fuseclient.kernel.routes import OnSignal, Reply, Route, RouteContext
 from keelfs.fuseclient.takeover.connection import FuseConnection
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN
@@ -156,7 +156,7 @@ class RecordingDriver(KernelDriver):
             self._recorded.note_try(number, blame + 1, now_s)
         return now_s
 
-    def _write_once(self, port: Port, ino: int, request: codec.Write, caller: Caller) -> Any:
+    def _write_once(self, port: RouteContext, ino: int, request: codec.Write, caller: Caller) -> Any:
         first = self._recorded.repeated(CURRENT.get(), WRITTEN)
         if first is None:
             return self._write_data(port, ino, request, caller)
@@ -171,7 +171,7 @@ class RecordingDriver(KernelDriver):
         request: Any,
         caller: Caller,
         awaitable: Awaitable[Any],
-        port: Port | None = None,
+        port: RouteContext | None = None,
     ) -> None:
         if not self._resends:
             self._recorded.note_try(unique, route.opcode, time.monotonic())  # it never comes again, so it needs no blame

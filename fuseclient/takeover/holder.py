@@ -37,7 +37,7 @@ from keelfs.fuseclient.takeover.child import Child
 from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, REQUEST_FILE, load_saved
 from keelfs.fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
-from keelfs.fuseclient.takeover.status import State, Status, read_status, write_status
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status, write_status
 from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
 from keelfs.fuseclient.takeover.worker_lock import try_lock
 
@@ -55,7 +55,7 @@ _RESTART: Final = RetryPolicy(_TICK_S, 5.0, immediate=3)
 _log = get_logger(__name__)
 
 
-class Command(Protocol):
+class HolderCommand(Protocol):
     """The command that runs the holder."""
 
     def serve(self, worker: Worker) -> int:
@@ -84,7 +84,7 @@ class HolderPlan:
 
 
 class Holder:
-    def __init__(self, plan: HolderPlan, command: Command) -> None:
+    def __init__(self, plan: HolderPlan, command: HolderCommand) -> None:
         self._plan = plan
         self._command = command
         self._fd = plan.fd
@@ -94,7 +94,7 @@ class Holder:
         self._successor: socket.socket | None = None
         self._stopping_s: float | None = None  # since when
         self._has_served = False
-        self._status = Status(version=plan.version, holder=os.environ.get(NAME_VARIABLE) or socket.gethostname())
+        self._status = HolderStatus(version=plan.version, holder=os.environ.get(NAME_VARIABLE) or socket.gethostname())
 
     def run(self) -> int:
         """Hold the mount until it ends or has another holder. Returns the exit code. Raises ClientError."""
@@ -116,7 +116,7 @@ class Holder:
             return self._keep_serving()
         except ClientError as error:
             if self._predecessor is None:
-                self._set_state(State.FAILED, str(error))
+                self._set_state(HolderState.FAILED, str(error))
             raise
         finally:
             self._release()
@@ -173,7 +173,7 @@ class Holder:
         self._listeners = []
         fcntl.flock(self._lock, fcntl.LOCK_UN)
 
-    def _set_state(self, state: State, error: str = "") -> None:
+    def _set_state(self, state: HolderState, error: str = "") -> None:
         self._status = replace(self._status, state=state, error=error)
         try:
             write_status(self._plan.directory, self._status)
@@ -185,8 +185,8 @@ class Holder:
     def _keep_serving(self) -> int:
         failures = deaths = 0  # in a row, before serving; `deaths` without a reason
         while True:
-            if self._status.state is not State.FAILED:
-                self._set_state(State.STARTING)
+            if self._status.state is not HolderState.FAILED:
+                self._set_state(HolderState.STARTING)
             child = self._fork()
             self._watch(child)
             if child.exit_code is not None:
@@ -194,7 +194,7 @@ class Holder:
             if self._successor is not None and self._hand_over(self._successor):
                 return ExitCode.OK
             if self._stopping_s is not None and (self._plan.attach or self._fd is None or self._is_late(self._stopping_s)):
-                self._set_state(State.STARTING)
+                self._set_state(HolderState.STARTING)
                 return ExitCode.OK if self._plan.attach or self._fd is None else ExitCode.PARTIAL
             if child.was_signalled:
                 continue
@@ -211,7 +211,7 @@ class Holder:
             raise ClientError("the mount's process dies while it starts; see its log, and check its memory limit")
         if child.error is not None:
             _log.error("the mount cannot continue yet; trying again", why=str(child.error))
-            self._set_state(State.FAILED, str(child.error))
+            self._set_state(HolderState.FAILED, str(child.error))
         else:
             _log.warning("the mount's process has died; another one takes over", process=child.pid)
 
@@ -262,7 +262,7 @@ class Holder:
 
     def _serving(self, child: Child) -> None:
         self._status = replace(self._status, takeovers=self._status.takeovers + 1 if child.continues else 0)
-        self._set_state(State.SERVING)
+        self._set_state(HolderState.SERVING)
         if self._has_served:
             return
         self._has_served = True
@@ -276,7 +276,7 @@ class Holder:
     def _ended(self, exit_code: int) -> int:
         for name in (CONNECTION_FILE, RECORDS_FILE, REQUEST_FILE):
             (self._plan.directory / name).unlink(missing_ok=True)
-        self._set_state(State.ENDED, "some changes could not be stored" if exit_code else "")
+        self._set_state(HolderState.ENDED, "some changes could not be stored" if exit_code else "")
         return exit_code
 
     @staticmethod
@@ -316,7 +316,7 @@ class Holder:
     def _hand_over(self, line: socket.socket) -> bool:
         """Let the successor try. Returns whether another holder has the mount now."""
         self._successor = None
-        self._set_state(State.STARTING)
+        self._set_state(HolderState.STARTING)
         self._release()
         with contextlib.suppress(OSError), line:
             line.sendall(_YOURS)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import Record, Section
+from keelfs.fuseclient.takeover.slots import Section, SlotRecord
 
 
-class Notes:
+class WorkerNotes:
     def __init__(self, slots: Section) -> None:
         self._slots = slots
         self._slot_of: dict[bytes, int] = {}
         self.inherited: dict[bytes, bytes] = {}  # as earlier workers left them
 
-    def load(self, record: Record) -> None:
+    def load(self, record: SlotRecord) -> None:
         self.inherited[record.head] = self._slots.data(record.slot)
         self._replace(record.head, record.slot)
 

@@ -22,9 +22,9 @@ from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.changes import RecordedChanges
-from keelfs.fuseclient.takeover.notes import Notes
+from keelfs.fuseclient.takeover.notes import WorkerNotes
 from keelfs.fuseclient.takeover.requests import RecordedRequests
-from keelfs.fuseclient.takeover.slots import Damaged, Record, Section, Slots
+from keelfs.fuseclient.takeover.slots import DamagedRecords, Section, SlotRecord, Slots
 from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME, TreeNotes
 from keelfs.fuseclient.takeover.writes import RecordedWrites, WriteSpace
 
@@ -44,8 +44,10 @@ class OpenHandle(NamedTuple):
 class VolumeRecords:
     """The records of one volume's session. Implements LockLog (files/locks.py)."""
 
-    def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, found: list[Record]) -> None:
-        """`prefix`: see RecordedChanges. Raises Damaged."""
+    def __init__(
+        self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, found: list[SlotRecord]
+    ) -> None:
+        """`prefix`: see RecordedChanges. Raises DamagedRecords."""
         self.slots = slots
         self.requests = requests
         self.writes = RecordedWrites(slots, requests, space)
@@ -64,9 +66,9 @@ class VolumeRecords:
         #: The files that a successor has to open again.
         self.inherited_inodes = opened | {file.ino for file in self.writes.files} | {key.ino for key in self.locks}
 
-    def _load(self, found: list[Record]) -> None:
-        changes: list[Record] = []
-        loaders: dict[int, Callable[[Record], None]] = {
+    def _load(self, found: list[SlotRecord]) -> None:
+        changes: list[SlotRecord] = []
+        loaders: dict[int, Callable[[SlotRecord], None]] = {
             kinds.SESSION: self.changes.load_session,
             kinds.CHANGE: changes.append,
             kinds.BATCH: changes.append,
@@ -85,27 +87,27 @@ class VolumeRecords:
             elif record.kind >= kinds.OPTIONAL:
                 self.slots.drop(record.slot)
             else:
-                raise Damaged(f"a record is of the unknown kind {record.kind}")
+                raise DamagedRecords(f"a record is of the unknown kind {record.kind}")
         self.changes.load(changes)
 
-    def _load_handle(self, record: Record) -> None:
+    def _load_handle(self, record: SlotRecord) -> None:
         ino, fh, unique = kinds.HANDLE_HEAD.unpack(record.head)
         self.handles[fh] = OpenHandle(ino, unique, record.slot)
 
-    def _load_lock(self, record: Record) -> None:
+    def _load_lock(self, record: SlotRecord) -> None:
         ino, kind, owner, fh = kinds.LOCK_HEAD.unpack(record.head)
         self.locks.setdefault(Key(ino, kind, owner), {})[fh] = record.slot
 
-    def _load_wait(self, record: Record) -> None:
+    def _load_wait(self, record: SlotRecord) -> None:
         self.waits[kinds.WAIT_HEAD.unpack(record.head)[0]] = record.slot
 
-    def _load_loss(self, record: Record) -> None:
+    def _load_loss(self, record: SlotRecord) -> None:
         self.changes.loss_slot = record.slot
 
-    def _load_waking(self, record: Record) -> None:
+    def _load_waking(self, record: SlotRecord) -> None:
         self.waking_slot = record.slot
 
-    def _load_condition(self, record: Record) -> None:
+    def _load_condition(self, record: SlotRecord) -> None:
         ino, seen = kinds.CONDITION_HEAD.unpack(record.head)
         self.drop_condition(ino)
         self.conditions[ino] = seen, record.slot
@@ -194,15 +196,15 @@ class TakeoverRecords:
     """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
 
     def __init__(self, slots: Slots) -> None:
-        """Raises Damaged."""
+        """Raises DamagedRecords."""
         self.slots = slots
         self.attached: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
-        sections: dict[int, list[Record]] = {}
+        sections: dict[int, list[SlotRecord]] = {}
         for record in slots.load():
             sections.setdefault(record.section, []).append(record)
         first = Section(slots, 0, found := sections.pop(0, []))
-        self.requests, self.notes = RecordedRequests(first), Notes(first)
+        self.requests, self.notes = RecordedRequests(first), WorkerNotes(first)
         loaders = {kinds.OUTCOME: self.requests.load, kinds.TRIES: self.requests.load, kinds.NOTE: self.notes.load}
         try:
             for record in found:
@@ -214,11 +216,11 @@ class TakeoverRecords:
                 found = sections.pop(number := int(value), [])
                 self.attached[name.decode()] = self._volume(Section(slots, number, found), f"{name.decode()}/", found)
         except (struct.error, DecodeError, ValueError) as error:
-            raise Damaged(f"a record is malformed: {error}") from error
+            raise DamagedRecords(f"a record is malformed: {error}") from error
         if sections:
-            raise Damaged("some records belong to no volume")
+            raise DamagedRecords("some records belong to no volume")
 
-    def _volume(self, section: Section, prefix: str, found: list[Record]) -> VolumeRecords:
+    def _volume(self, section: Section, prefix: str, found: list[SlotRecord]) -> VolumeRecords:
         return VolumeRecords(section, self.requests, self.space, prefix, found)
 
     @property
@@ -254,9 +256,9 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
             return _read(path)
         try:
             if not path.exists():
-                raise Damaged("it is missing")
+                raise DamagedRecords("it is missing")
             return _read(path)
-        except Damaged as damage:
+        except DamagedRecords as damage:
             _log.error("the takeover records cannot be used; unsynced changes and locks are lost", why=str(damage))
         draft = path.with_suffix(".next")
         draft.unlink(missing_ok=True)
@@ -273,6 +275,6 @@ def _read(path: Path) -> TakeoverRecords:
     slots = Slots(path)
     try:
         return TakeoverRecords(slots)
-    except Damaged:
+    except DamagedRecords:
         slots.close()
         raise

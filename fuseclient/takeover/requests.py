@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.slots import Record, Section
+from keelfs.fuseclient.takeover.slots import Section, SlotRecord
 from keelfs.protos import meta_pb2 as pb
 
 #: The request on whose behalf the code runs. Its tasks inherit the value.
@@ -31,7 +31,7 @@ class RecordedRequests:
         self.tries: dict[int, tuple[int, float]] = {}  # from earlier workers
         self._expected: set[int] = set()  # requests of earlier workers that the kernel may send again
 
-    def load(self, record: Record) -> None:
+    def load(self, record: SlotRecord) -> None:
         if record.kind == kinds.TRIES:
             unique, tries, at_s = kinds.TRIES_HEAD.unpack(record.head)
             self.tries[unique], name = (tries, at_s), _TRIES

@@ -48,11 +48,11 @@ _CHECKED_BYTES: Final = 512  # of the data; all of it would slow large writes do
 _log = get_logger(__name__)
 
 
-class Damaged(ClientError):
+class DamagedRecords(ClientError):
     """The records do not show what the mount has answered."""
 
 
-class Record(NamedTuple):
+class SlotRecord(NamedTuple):
     slot: int
     kind: int
     order: int
@@ -67,7 +67,7 @@ class Slots:
     """The records of one file. One process uses it at a time (worker_lock.py)."""
 
     def __init__(self, path: Path) -> None:
-        """Open the file, or create it. Raises OSError, Damaged, and ClientError for a format that this release cannot read."""
+        """Open or create the file. Raises OSError, DamagedRecords, and ClientError if this release cannot read its format."""
         if not path.exists():
             _create(path)
         self._fd = os.open(path, os.O_RDWR)
@@ -82,14 +82,14 @@ class Slots:
         self._free: list[list[int]] = [[] for _ in range(_LARGEST + 1)]
         self._missing = 0
 
-    def load(self) -> list[Record]:
-        """All records by section, oldest first. Call this once, before `put`. Raises Damaged."""
+    def load(self) -> list[SlotRecord]:
+        """All records by section, oldest first. Call this once, before `put`. Raises DamagedRecords."""
         if self._map[_INCOMPLETE_AT]:
-            raise Damaged("it had no room for some records")
+            raise DamagedRecords("it had no room for some records")
         records = []
         for slab, size in enumerate(self._sizes):
             if size and not _SMALLEST <= size <= _LARGEST:
-                raise Damaged(f"slab {slab} has no valid size")
+                raise DamagedRecords(f"slab {slab} has no valid size")
             for at in _slots_of(slab, size) if size else ():
                 if self._map[at]:
                     records.append(self._read(at, 17 << size))
@@ -97,14 +97,14 @@ class Slots:
                     self._free[size].append(at)
         return sorted(records, key=lambda record: record.order)
 
-    def _read(self, at: int, capacity: int) -> Record:
+    def _read(self, at: int, capacity: int) -> SlotRecord:
         checksum, order, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
         start = at + _HEAD_AT
         checked = self._map[start : start + min(head_bytes + min(data_bytes, _CHECKED_BYTES), capacity)]
         kind = self._map[at]
         if _HEAD_AT + head_bytes + data_bytes > capacity or crc32(checked, (kind + order + data_bytes) % _PRIME) != checksum:
-            raise Damaged(f"the record at byte {at} has a wrong checksum")
-        return Record(at, kind, order, checked[:head_bytes])
+            raise DamagedRecords(f"the record at byte {at} has a wrong checksum")
+        return SlotRecord(at, kind, order, checked[:head_bytes])
 
     def data(self, at: int) -> bytes:
         _, _, head_bytes, data_bytes = _SLOT.unpack_from(self._map, at + 1)
@@ -177,7 +177,7 @@ class Slots:
 class Section:
     """The part of the file that one volume uses. `found`: its records, oldest first."""
 
-    def __init__(self, slots: Slots, number: int, found: Sequence[Record] = ()) -> None:
+    def __init__(self, slots: Slots, number: int, found: Sequence[SlotRecord] = ()) -> None:
         self.number = number
         self.put, self.drop, self.data = slots.put, slots.drop, slots.data
         self.next_order = itertools.count((found[-1].order if found else number << _ORDER_BITS) + 1).__next__
@@ -204,4 +204,4 @@ def _require_readable(fd: int, path: Path) -> None:
             "continue the mount with the release that wrote it"
         )
     if magic != _MAGIC or os.fstat(fd).st_size != _FILE_BYTES:
-        raise Damaged("it is not a file of takeover records, or was truncated")
+        raise DamagedRecords("it is not a file of takeover records, or was truncated")

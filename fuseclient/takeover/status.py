@@ -16,7 +16,7 @@ _TEXT_MAX: Final = 2000
 _WARY: Final = os.O_NOFOLLOW | os.O_NONBLOCK
 
 
-class State(enum.StrEnum):
+class HolderState(enum.StrEnum):
     STARTING = "starting"  # also during a takeover
     SERVING = "serving"
     FAILED = "failed"
@@ -24,22 +24,22 @@ class State(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class HolderStatus:
     """`takeovers`: how many workers have continued the mount after another one. `holder`: its host name."""
 
-    state: State = State.STARTING
+    state: HolderState = HolderState.STARTING
     error: str = ""
     version: str = ""
     takeovers: int = 0
     holder: str = ""
 
 
-def write_status(directory: Path, status: Status) -> None:
+def write_status(directory: Path, status: HolderStatus) -> None:
     """Raises OSError."""
     replace_file(directory / STATUS_FILE, json.dumps(asdict(status)))
 
 
-def read_status(directory: Path) -> Status | None:
+def read_status(directory: Path) -> HolderStatus | None:
     """None if the file is missing or malformed. It may be hostile: this follows no link, never blocks, and cuts long texts."""
     try:
         # With an opener, `open` also closes the descriptor when it refuses a directory.
@@ -48,7 +48,7 @@ def read_status(directory: Path) -> Status | None:
                 return None
             found = json.loads(file.read(_BYTES_MAX))
         error, version, holder = (str(found[name])[:_TEXT_MAX] for name in ("error", "version", "holder"))
-        return Status(State(found["state"]), error, version, int(found["takeovers"]), holder)
+        return HolderStatus(HolderState(found["state"]), error, version, int(found["takeovers"]), holder)
     except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
 

@@ -15,7 +15,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.junctions.homes import range_of
-from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume
+from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction, TreeLog
 from keelfs.fuseclient.takeover.records import TakeoverRecords
 from keelfs.fuseclient.takeover.tree_notes import ANY_VOLUME
 from keelfs.fuseclient.takeover.volume import RecordedVolume
@@ -89,10 +89,10 @@ class RecordedTree(TreeLog):
     def junction(self, ino: int, junction: Junction | None) -> None:
         self._records.tree.set_junction(ino, junction)
 
-    def move(self, ino: int, target: Volume | None) -> None:
+    def move(self, ino: int, target: AttachedVolume | None) -> None:
         self._records.tree.set_move(ino, None if target is None else target.name)
 
-    def homes(self, volume: Volume, number: int, bitmap: int) -> None:
+    def homes(self, volume: AttachedVolume, number: int, bitmap: int) -> None:
         self._records.tree.set_homes(volume.name, number, bitmap)
         if len(self._records.tree.homes) > HOMES_MAX:
             self._drop_homes()
@@ -113,7 +113,7 @@ class RecordedTree(TreeLog):
         lost = (name for name, is_due in self._records.tree.losses.items() if is_due and name != ANY_VOLUME)
         return [*lost, *(name for name, one in self._attached.items() if one.awaits_recovery and one.has_unsaved)]
 
-    def released(self, volume: Volume, ino: int, fh: int) -> None:
+    def released(self, volume: AttachedVolume, ino: int, fh: int) -> None:
         if volume.name in self._attached:
             self._attached[volume.name].release(ino, fh)
 

@@ -9,7 +9,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.junctions.homes import BITMAP_BYTES
 from keelfs.client.junctions.volumes import Junction
 from keelfs.fuseclient.takeover import kinds
-from keelfs.fuseclient.takeover.notes import Notes
+from keelfs.fuseclient.takeover.notes import WorkerNotes
 
 ANY_VOLUME: Final = ""  # lost records may have had changes of each
 _NUMBER_BYTES: Final = 8
@@ -19,7 +19,7 @@ _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 class TreeNotes:
     """`url`, `junctions` and `moves` are those of earlier workers."""
 
-    def __init__(self, notes: Notes) -> None:
+    def __init__(self, notes: WorkerNotes) -> None:
         """Raises ValueError and struct.error."""
         self._notes = notes
         volume, _, subdir = notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")

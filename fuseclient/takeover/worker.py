@@ -30,7 +30,7 @@ from keelfs.client.volume_url import VolumeUrl, following
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.protocol import InitFlag
-from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, Saved
+from keelfs.fuseclient.takeover.connection import CONNECTION_FILE, WITHOUT_OPENS, FuseConnection, SavedConnection
 from keelfs.fuseclient.takeover.driver import RecordingDriver
 from keelfs.fuseclient.takeover.records import open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
@@ -168,7 +168,7 @@ class Worker:
     ) -> AsyncIterator[RecordingDriver]:
         connection, saved = await self._open(mountpoint, options, chosen)
         self._has_served = True
-        mounted = kernel_mount.Mount(saved.path, connection.fd, saved.device)
+        mounted = kernel_mount.KernelMount(saved.path, connection.fd, saved.device)
         mounted.set_read_ahead()
         is_owner = self._replace_holder is not None
         driver = RecordingDriver(
@@ -201,7 +201,7 @@ class Worker:
 
     async def _open(
         self, mountpoint: Path, options: kernel_mount.MountOptions, chosen: DriverOptions
-    ) -> tuple[FuseConnection, Saved]:
+    ) -> tuple[FuseConnection, SavedConnection]:
         if self._connection is not None:
             return self._connection, self._saved or self._connection.answer_init(chosen, self._source, "", None)
         mounted = await asyncio.to_thread(kernel_mount.mount, mountpoint, options)

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FsError
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, RecordedRequests
-from keelfs.fuseclient.takeover.slots import Record, Section
+from keelfs.fuseclient.takeover.slots import Section, SlotRecord
 from keelfs.objects import cipher
 from keelfs.protos import meta_pb2 as pb
 
@@ -76,7 +76,7 @@ class RecordedWrites:
         self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
         self._storing: asyncio.Task[object] | None = None
 
-    def load(self, record: Record) -> None:
+    def load(self, record: SlotRecord) -> None:
         ino, offset, unique, mtime_ns, version, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
         key = record.head[kinds.WRITE_HEAD.size :]
         size = len(self.slots.data(record.slot)) - (cipher.TAG_BYTES if key else 0)

@@ -12,7 +12,7 @@ from jepsen.faults.fault import NoEffect
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
-from keelfs.raft.log.record import Entry, encode_batch
+from keelfs.raft.log.record import LogEntry, encode_batch
 from keelfs.raft.log.recovery import recover
 from keelfs.raft.log.segment import FIRST_RECORD
 
@@ -65,7 +65,9 @@ def tear_log(data: Path, rng: random.Random) -> int:
     segments = recover(disk, str(data / "wal"), identity.owner).segments
     last = segments[-1]
     path, start, available, before = Path(last.path), last.end, last.size - last.end, last.index_last
-    entries = [Entry(before + 1 + at, last.term_last, rng.randbytes(rng.randint(1, 6000))) for at in range(rng.randint(1, 4))]
+    entries = [
+        LogEntry(before + 1 + at, last.term_last, rng.randbytes(rng.randint(1, 6000))) for at in range(rng.randint(1, 4))
+    ]
     written, offsets = encode_batch(last.tag, entries, before)
     for segment in segments:
         segment.close(disk)

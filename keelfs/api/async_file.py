@@ -18,7 +18,7 @@ from keelfs.api.errors import OsErrors
 from keelfs.api.file_handle import FileHandle
 from keelfs.api.lent import THREAD_BYTES, Lent
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import Paths
+from keelfs.api.paths import PathResolver
 from keelfs.api.runner import on_loop, runner
 from keelfs.base import buffers
 from keelfs.base.eager import shielded
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import Buffer
 
-    from keelfs.api.client import Client, Connection
+    from keelfs.api.client import Client, SharedClient
     from keelfs.api.errors import AnyPath
 
 Range = tuple[int | None, int | None]
@@ -74,7 +74,7 @@ class AsyncFile:
     closed = True  # for `__del__`
     _order_lock: asyncio.Lock | None = None
 
-    def __init__(self, connection: Connection, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
+    def __init__(self, connection: SharedClient, client: Client, name: AnyPath, ino: int, fh: int, flags: int) -> None:
         self.name = os.fspath(name)
         self.ino = ino
         self.flags = flags
@@ -246,7 +246,7 @@ class AsyncFile:
     async def utime(self, times: tuple[float, float] | None = None, *, ns: tuple[int, int] | None = None) -> None:
         """As os.utime."""
         with OsErrors(self.name):
-            handle, paths = await self._ready(), Paths(self._client)
+            handle, paths = await self._ready(), PathResolver(self._client)
             paths.require_writable()
             await shielded(handle.setattr(new_times(times, ns), paths.caller))
 
@@ -254,7 +254,7 @@ class AsyncFile:
     async def setxattr(self, attribute: AnyPath, value: bytes, flags: int = 0) -> None:
         """As os.setxattr."""
         with OsErrors(self.name):
-            handle, paths = await self._ready(), Paths(self._client)
+            handle, paths = await self._ready(), PathResolver(self._client)
             await xattrs.put(paths, await handle.getattr(), attribute, value, flags)
 
     @on_loop
@@ -270,7 +270,7 @@ class AsyncFile:
         await self.fsync()
         with OsErrors(path):
             await self._ready(writes=True)
-            await shielded(names.publish(Paths(self._client), self.ino, path, replace=replace))
+            await shielded(names.publish(PathResolver(self._client), self.ino, path, replace=replace))
 
     @on_loop
     async def close(self) -> None:

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar, Unpack, ov
 from keelfs.api import admin, names, xattrs
 from keelfs.api.admin import Quota, Watch
 from keelfs.api.async_file import RANGES, AsyncFile, flags_of, require_size
-from keelfs.api.client import Connection, top_of_grant
+from keelfs.api.client import SharedClient, top_of_grant
 from keelfs.api.entries import NO_CHANGES, DirEntry, listing, listing_with_attributes, new_times, stat_of
 from keelfs.api.errors import OsErrors
 from keelfs.api.lent import Lent
 from keelfs.api.options import config_of
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import DOTS, Paths, encoded, is_directory
+from keelfs.api.paths import DOTS, PathResolver, encoded, is_directory
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
 from keelfs.base import eager
 from keelfs.base.eager import shielded
@@ -29,9 +29,9 @@ from keelfs.base.tasks import result_of
 from keelfs.client.attr import mode_of
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_SIZE, FATTR_UID
-from keelfs.client.snapshot_diff import Change, diff
-from keelfs.client.snapshot_restore import Restored, Wanted, restore
-from keelfs.client.snapshots import Snapshot, Snapshots
+from keelfs.client.snapshot_diff import DiffEntry, diff
+from keelfs.client.snapshot_restore import FileRestoreOptions, RestoredFiles, restore
+from keelfs.client.snapshots import SnapshotDetails, Snapshots
 from keelfs.client.volume_url import VolumeUrl
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ class AsyncVolume:
     def __init__(self, url: str, **options: Unpack[Options]) -> None:
         """`url`: keel://host[:port][,host...]/volume[/directory]. Raises ValueError for a wrong URL, option or setting."""
         self._options = options
-        self._connection = Connection(config_of(url, options))
+        self._connection = SharedClient(config_of(url, options))
 
     @classmethod
     async def containing(cls, url: str, **options: Unpack[Options]) -> Self:
@@ -79,7 +79,7 @@ class AsyncVolume:
         """The part of `containing` that asks the servers."""
         config = self._connection.config
         with OsErrors(self.url):
-            self._connection = Connection(replace(config, url=await runner().run_delaying_forks(top_of_grant(config))))
+            self._connection = SharedClient(replace(config, url=await runner().run_delaying_forks(top_of_grant(config))))
 
     @property
     def url(self) -> str:
@@ -122,8 +122,8 @@ class AsyncVolume:
         """Run a coroutine function with the client's parts, on their loop. For KeelFS's own tools: it is not a stable API."""
         return await work(await self._connection.client())
 
-    async def _paths(self) -> Paths:
-        return Paths(await self._connection.client())
+    async def _paths(self) -> PathResolver:
+        return PathResolver(await self._connection.client())
 
     # files
 
@@ -446,11 +446,11 @@ class AsyncVolume:
         """Keep a directory tree as it is now. It appears in `path`/.snapshots/`name`."""
         await self._with_snapshots(path, lambda at: at.create(os.fsencode(name)))
 
-    async def snapshots(self, path: AnyPath = "/") -> list[Snapshot]:
+    async def snapshots(self, path: AnyPath = "/") -> list[SnapshotDetails]:
         """The snapshots of a directory, and those of removed directories at or below `path`. The oldest comes first."""
         return await self._with_snapshots(path, Snapshots.all, writes=False)
 
-    async def diff_snapshot(self, path: AnyPath, old: str, new: str | None = None) -> list[Change]:
+    async def diff_snapshot(self, path: AnyPath, old: str, new: str | None = None) -> list[DiffEntry]:
         """The paths that were added, removed or modified from the snapshot `old` to `new`. Without `new`: to the live tree,
         which is not read at one moment."""
         later = None if new is None else os.fsencode(new)
@@ -479,7 +479,7 @@ class AsyncVolume:
     @on_loop
     async def restore_snapshot(
         self, path: AnyPath, name: str, files: Iterable[AnyPath] = (), *, to: AnyPath | None = None
-    ) -> Restored:
+    ) -> RestoredFiles:
         """Put `files` back as they were, or the whole directory, as `keelfs snapshot restore` does. `files` start at `path`.
         `to` is a new name for one of them, or for the directory; then nothing else changes. It follows no symbolic links."""
         if isinstance(files, str | bytes):
@@ -492,7 +492,7 @@ class AsyncVolume:
             other, place = (url, None) if to is None else await _in_volume(paths, encoded(to))
             if other != url:
                 raise FsError(errno.EXDEV, "a snapshot can be restored only in its own volume")
-            wanted = Wanted(url.subdir, inside, os.fsencode(name), [*map(encoded, files)], place)
+            wanted = FileRestoreOptions(url.subdir, inside, os.fsencode(name), [*map(encoded, files)], place)
             async with paths.client.second_session(url) as meta:
                 return await restore(meta, cred_of(paths.caller), wanted)
 
@@ -630,7 +630,7 @@ class AsyncVolume:
             return await Watch.start(replace(config, url=url), path, inside, after, junction)
 
 
-async def _in_volume(paths: Paths, path: bytes) -> tuple[VolumeUrl, bytes]:
+async def _in_volume(paths: PathResolver, path: bytes) -> tuple[VolumeUrl, bytes]:
     """The URL of the last volume on a path, and the path there."""
     await names.found(paths, path)  # which meets the junctions on the way
     top, below = await paths.last_volume([name for name in path.split(b"/") if name not in (b"", b".")])
@@ -638,7 +638,7 @@ async def _in_volume(paths: Paths, path: bytes) -> tuple[VolumeUrl, bytes]:
     return url, path if top == paths.files.root else b"/" + b"/".join(below)
 
 
-async def _directory(paths: Paths, path: AnyPath) -> Attr:
+async def _directory(paths: PathResolver, path: AnyPath) -> Attr:
     if not is_directory(attr := await paths.find(path)):
         raise FsError(errno.ENOTDIR)
     return attr

@@ -27,7 +27,7 @@ from keelfs.client.assembly import (
 )
 from keelfs.client.files.access_times import NOATIME, RELATIME
 from keelfs.client.files.set_aside import SetAsideList
-from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.junctions.volumes import VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Caller
@@ -56,7 +56,7 @@ class Client:
     ) -> None:
         self.config, self.meta, self.parts = config, meta, parts
         self._stack = stack
-        options = Options(
+        options = FileSystemOptions(
             prefetch=config.prefetch,
             strong=config.consistency == "strong",
             atime=NOATIME if self.is_read_only else RELATIME,
@@ -197,7 +197,7 @@ class _Started:
             self.runner.owned.discard(self)
 
 
-class Connection:
+class SharedClient:
     """Shared by a volume and its files. The client ends when all of them are gone. Coroutines run on the runner's loop."""
 
     _started: _Started | None = None

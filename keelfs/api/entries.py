@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import DOTS, Paths, is_directory, is_gone
+from keelfs.api.paths import DOTS, PathResolver, is_directory, is_gone
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import NS, Attr, times_of
@@ -101,7 +101,7 @@ def place(item: DirItem) -> bytes:
 class NameOrder:
     """Reads a directory forwards in name order, without the checks. A page is the larger, the more of the last one was used."""
 
-    def __init__(self, paths: Paths, ino: int) -> None:
+    def __init__(self, paths: PathResolver, ino: int) -> None:
         self._paths, self._ino = paths, ino
         self._items = deque[DirItem]()
         self._next: bytes | None = b""  # the start of the next page
@@ -122,7 +122,7 @@ class NameOrder:
             self._items, self._used = deque(items), 0
 
 
-async def listing(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
+async def listing(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
     """The entries of a directory whose names begin with `prefix`, without `.` and `..`. Some may lack attributes."""
     if not is_directory(directory):
         raise FsError(errno.ENOTDIR)
@@ -136,7 +136,7 @@ async def listing(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[Di
     return items
 
 
-async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
+async def batches(paths: PathResolver, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
     """The same in parts, without the checks. `plus`: with attributes. A caller that may stop early must close it."""
     files, cookie = paths.files, 0
     fh = (await result_of(files.listings.opendir(ino, paths.caller))).fh
@@ -149,7 +149,7 @@ async def batches(paths: Paths, ino: int, *, plus: bool) -> AsyncGenerator[list[
         files.listings.releasedir(ino, fh)
 
 
-async def listing_with_attributes(paths: Paths, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
+async def listing_with_attributes(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
     """Either all entries have attributes, or the caller may see none."""
     items = await listing(paths, directory, prefix)
     try:

@@ -14,7 +14,7 @@ from typing import Final
 from keelfs.api.entries import listing
 from keelfs.api.errors import AnyPath, OsErrors
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import DOTS, Paths, Place, is_directory, is_gone, umask
+from keelfs.api.paths import DOTS, PathResolver, ResolvedPath, is_directory, is_gone, umask
 from keelfs.base.eager import shielded
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
@@ -27,7 +27,7 @@ _OPEN_TRIES: Final = 4
 _REMOVALS: Final = 256  # at a time
 
 
-async def open_file(paths: Paths, path: AnyPath, flags: int, mode: int) -> tuple[int, int]:
+async def open_file(paths: PathResolver, path: AnyPath, flags: int, mode: int) -> tuple[int, int]:
     """open(2). Returns the inode and the handle. O_DIRECT tells the file system that there is no page cache."""
     flags |= os.O_DIRECT | (OPEN_KILL_PRIV if paths.caller.uid else 0)
     creates, tries = bool(flags & os.O_CREAT), 0
@@ -50,7 +50,7 @@ async def open_file(paths: Paths, path: AnyPath, flags: int, mode: int) -> tuple
             paths = paths.again()  # another client has changed the name
 
 
-async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
+async def _open_existing(paths: PathResolver, place: ResolvedPath, flags: int) -> int:
     attr, wanted = place.existing(), wanted_by(flags)
     if flags & os.O_EXCL:
         raise FsError(errno.EEXIST)
@@ -69,7 +69,7 @@ async def _open_existing(paths: Paths, place: Place, flags: int) -> int:
     return (await paths.files.io.open(attr.ino, flags, paths.caller._replace(enforce=False))).fh
 
 
-async def open_unnamed(paths: Paths, directory: AnyPath, flags: int, mode: int) -> tuple[int, int]:
+async def open_unnamed(paths: PathResolver, directory: AnyPath, flags: int, mode: int) -> tuple[int, int]:
     """The same with O_TMPFILE."""
     parent = await paths.find(directory)
     paths.require_writable()
@@ -77,12 +77,12 @@ async def open_unnamed(paths: Paths, directory: AnyPath, flags: int, mode: int) 
     return attr.ino, opened.fh
 
 
-async def mkdir(paths: Paths, path: AnyPath, mode: int) -> None:
+async def mkdir(paths: PathResolver, path: AnyPath, mode: int) -> None:
     place = await paths.free(path, directory=True)
     await shielded(paths.files.names.mkdir(place.parent.ino, place.name, mode & 0o7777, umask(), paths.caller))
 
 
-async def makedirs(paths: Paths, path: bytes, mode: int, *, exist_ok: bool) -> None:
+async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: bool) -> None:
     """As os.makedirs: only the last directory gets `mode`."""
     missing = [path]
     while (above := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, above) is None:
@@ -101,7 +101,7 @@ async def makedirs(paths: Paths, path: bytes, mode: int, *, exist_ok: bool) -> N
             raise
 
 
-async def found(paths: Paths, path: AnyPath) -> Attr | None:
+async def found(paths: PathResolver, path: AnyPath) -> Attr | None:
     """None if a path leads to nothing. Unlike os.path.exists, it raises errors that leave the answer open, such as EACCES."""
     try:
         return await paths.find(path)
@@ -111,7 +111,7 @@ async def found(paths: Paths, path: AnyPath) -> Attr | None:
         return None
 
 
-async def unlink(paths: Paths, path: AnyPath) -> None:
+async def unlink(paths: PathResolver, path: AnyPath) -> None:
     place = await paths.place(path)
     paths.require_writable()
     if is_directory(place.existing()) and place.needs_directory:
@@ -119,7 +119,7 @@ async def unlink(paths: Paths, path: AnyPath) -> None:
     await shielded(paths.files.names.unlink(place.parent.ino, place.name, paths.caller))
 
 
-async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) -> None:
+async def rename(paths: PathResolver, path: AnyPath, path2: AnyPath, *, replace: bool) -> None:
     source, target = await paths.place(path), await paths.place(path2)
     if source.name in DOTS or target.name in DOTS:
         raise FsError(errno.EBUSY if replace or source.name in DOTS else errno.EEXIST)
@@ -136,7 +136,7 @@ async def rename(paths: Paths, path: AnyPath, path2: AnyPath, *, replace: bool) 
     )
 
 
-async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> None:
+async def publish(paths: PathResolver, ino: int, path: AnyPath, *, replace: bool) -> None:
     """Give a file whose data is stored a name."""
     place, files, caller = await paths.place(path), paths.files, paths.caller
     if place.needs_directory or (place.attr is not None and is_directory(place.attr)):
@@ -154,7 +154,7 @@ async def publish(paths: Paths, ino: int, path: AnyPath, *, replace: bool) -> No
     await files.names.link_over(ino, parent, place.name, caller)
 
 
-async def remove_tree(paths: Paths, path: AnyPath) -> None:
+async def remove_tree(paths: PathResolver, path: AnyPath) -> None:
     """By inode, so that a symbolic link that appears meanwhile cannot redirect it. Raises OSError for a path below."""
     top, files = await paths.place(path), paths.files
     if top.name in DOTS:
@@ -173,7 +173,9 @@ async def remove_tree(paths: Paths, path: AnyPath) -> None:
                 await _empty(paths, parent, name, shown, pending)
 
 
-async def _empty(paths: Paths, parent: int, name: bytes, shown: str, pending: list[tuple[int, bytes, str, bool]]) -> None:
+async def _empty(
+    paths: PathResolver, parent: int, name: bytes, shown: str, pending: list[tuple[int, bytes, str, bool]]
+) -> None:
     """Remove the files of a directory, and add its directories to `pending`."""
     if (directory := await result_of(paths.files.names.lookup(parent, name, paths.caller))) is None:
         return
@@ -188,7 +190,7 @@ async def _empty(paths: Paths, parent: int, name: bytes, shown: str, pending: li
     await for_each(others, partial(_unlink_item, paths, directory.ino, shown), _REMOVALS)
 
 
-async def _unlink_item(paths: Paths, parent: int, shown: str, item: DirItem) -> None:
+async def _unlink_item(paths: PathResolver, parent: int, shown: str, item: DirItem) -> None:
     await _unless_gone(posixpath.join(shown, os.fsdecode(item.name)), paths.files.names.unlink(parent, item.name, paths.caller))
 
 

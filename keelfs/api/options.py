@@ -13,7 +13,7 @@ from keelfs.base.quantity import parse_size
 from keelfs.client.assembly import CONSISTENCY, ClientConfig
 from keelfs.client.blocks.cache_settings import SEPARATOR
 from keelfs.client.group.settings import GroupSettings
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.squash import WHO, Squash
 from keelfs.client.volume_url import VolumeUrl
@@ -120,13 +120,13 @@ def _group(options: Options, cache_bytes: int) -> GroupSettings | None:
     return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
 
 
-def _access(url: VolumeUrl, site: Settings, options: Options) -> Access:
+def _access(url: VolumeUrl, site: Settings, options: Options) -> ConnectionSecurity:
     is_given = options.keys() & _TLS
     files = ClientTlsFiles.given(site.tls_ca, site.tls_cert, site.tls_key) if is_given else site.tls_files(url.addresses)
     token = TokenSource.of_file(Path(site.token_file)) if "token_file" in options else site.token()
     if files is not None and token is not None:
         files = ClientTlsFiles(files.ca)
-    return Access(None if files is None else files.context(), site.insecure, token)
+    return ConnectionSecurity(None if files is None else files.context(), site.insecure, token)
 
 
 def _keys(site: Settings, options: Options) -> KeySource | None:

@@ -38,7 +38,7 @@ _SECOND_LOOK: Final = -1
 _LEAVES: Final = "the path leads out of the directory that the volume's URL names"
 
 
-class Place(NamedTuple):
+class ResolvedPath(NamedTuple):
     """The last name of a path. The root is `.` in itself."""
 
     parent: Attr
@@ -69,7 +69,7 @@ def encoded(path: AnyPath) -> bytes:
     return raw
 
 
-class Paths:
+class PathResolver:
     """For one call. Methods raise FsError."""
 
     __slots__ = ("caller", "client", "files")
@@ -79,7 +79,7 @@ class Paths:
         self.files = client.files
         self.caller = caller or client.caller()
 
-    async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> Place:
+    async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> ResolvedPath:
         """`follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
         files, raw = self.files, encoded(path)
         above, way = [await result_of(files.attributes.getattr(files.root, None))], list[bytes]()
@@ -108,9 +108,9 @@ class Paths:
                 slash = slash or (not names and target.endswith(b"/"))
                 names += _reversed_names(target)
             elif not names:
-                return Place(parent, name, attr, slash, way)
+                return ResolvedPath(parent, name, attr, slash, way)
             elif name not in DOTS:
-                above.append(Place(parent, name, attr, True, way).existing())
+                above.append(ResolvedPath(parent, name, attr, True, way).existing())
                 way.append(name)
 
     async def _is_snapshot(self, parent: Attr, names: tuple[bytes, ...]) -> bool:
@@ -152,12 +152,12 @@ class Paths:
                 top, skipped = ino, depth
         return top, names[skipped:]
 
-    def again(self) -> Paths:
+    def again(self) -> PathResolver:
         """For a second try: its lookups ask the server, which keeps what they find for some seconds."""
         self.files.looks_again(_SECOND_LOOK)
-        return Paths(self.client, self.caller._replace(pid=_SECOND_LOOK))
+        return PathResolver(self.client, self.caller._replace(pid=_SECOND_LOOK))
 
-    async def free(self, path: AnyPath, *, directory: bool = False) -> Place:
+    async def free(self, path: AnyPath, *, directory: bool = False) -> ResolvedPath:
         """The place for a new name."""
         place = await self.place(path)
         if place.attr is not None:

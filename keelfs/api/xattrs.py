@@ -19,7 +19,7 @@ from keelfs.core.inode import acl
 
 if TYPE_CHECKING:
     from keelfs.api.errors import AnyPath
-    from keelfs.api.paths import Paths
+    from keelfs.api.paths import PathResolver
     from keelfs.client.attr import Attr
 
 _NAME_MAX: Final = 255
@@ -45,18 +45,18 @@ def name_of(attribute: AnyPath) -> bytes:
     return name
 
 
-async def get(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
+async def get(paths: PathResolver, attr: Attr, attribute: AnyPath) -> bytes:
     name = name_of(attribute)
     if not name.startswith(_PUBLIC):
         await paths.require(attr, os.R_OK)
     return await result_of(paths.files.attributes.getxattr(attr.ino, name, paths.caller))
 
 
-async def remove(paths: Paths, attr: Attr, attribute: AnyPath) -> None:
+async def remove(paths: PathResolver, attr: Attr, attribute: AnyPath) -> None:
     await shielded(paths.files.attributes.removexattr(attr.ino, await _changeable(paths, attr, attribute), paths.caller))
 
 
-async def _changeable(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
+async def _changeable(paths: PathResolver, attr: Attr, attribute: AnyPath) -> bytes:
     name = name_of(attribute)
     paths.require_writable()
     if not name.startswith((*_PUBLIC, b"user.")):  # the server checks these, and knows no others
@@ -64,7 +64,7 @@ async def _changeable(paths: Paths, attr: Attr, attribute: AnyPath) -> bytes:
     return name
 
 
-async def put(paths: Paths, attr: Attr, attribute: AnyPath, value: bytes, flags: int) -> None:
+async def put(paths: PathResolver, attr: Attr, attribute: AnyPath, value: bytes, flags: int) -> None:
     if flags & ~(os.XATTR_CREATE | os.XATTR_REPLACE):
         raise FsError(errno.EINVAL)
     if len(value) > _VALUE_MAX:
@@ -79,7 +79,7 @@ def acl_name(default: bool) -> bytes:
     return acl.DEFAULT if default else acl.ACCESS
 
 
-async def acl_text(paths: Paths, attr: Attr, *, default: bool) -> str:
+async def acl_text(paths: PathResolver, attr: Attr, *, default: bool) -> str:
     try:
         entries = acl.decode(await get(paths, attr, acl_name(default)))
     except FsError as error:

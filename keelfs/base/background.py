@@ -24,7 +24,7 @@ _FLAGS: Final = ("-d", "--background")
 _MESSAGE_MAX: Final = 64 << 10
 
 
-class Ready:
+class ReadyPipe:
     """The child's end of the pipe. Without a pipe, both calls only notify systemd, if systemd started this process."""
 
     def __init__(self, fd: int) -> None:

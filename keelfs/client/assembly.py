@@ -48,12 +48,12 @@ from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.placement import AUTO
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.squash import Squash
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.client.warmup.serving import warming
 from keelfs.objects import ownership
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, ObjectStoreError, store_errors
@@ -83,7 +83,7 @@ class ClientConfig:
     consistency: str = "session"
     node: str = AUTO  # see Placement.wish
     squash: Squash = Squash()  # noqa: RUF009  # a tuple: immutable
-    access: Access = field(default_factory=Access)
+    access: ConnectionSecurity = field(default_factory=ConnectionSecurity)
     keys: KeySource | None = None  # of an encrypted volume
     shares: Transfers | None = None  # for an attached volume: see Transfers
 
@@ -106,13 +106,13 @@ class DataParts(NamedTuple):
     keyring: Keyring
 
 
-def keep_session(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
+def keep_session(meta: MetaClient, access: ConnectionSecurity, stack: contextlib.AsyncExitStack) -> None:
     """Follow renewed credentials, and end the session last."""
     stack.push_async_callback(meta.close)
     _follow_credentials(meta, access, stack)
 
 
-def _follow_credentials(meta: MetaClient, access: Access, stack: contextlib.AsyncExitStack) -> None:
+def _follow_credentials(meta: MetaClient, access: ConnectionSecurity, stack: contextlib.AsyncExitStack) -> None:
     if access.tls is not None:
         keep_running(stack, CertificateWatch(meta, access.tls, access.token).run())
 
@@ -296,7 +296,7 @@ def _open_with_keys(settings: VolumeSettings, urls: UrlSource, prefix: str, writ
             raise  # it has its own advice
         except ObjectDenied as error:
             url = settings.mirror_store or settings.store_url
-            advice = _LOCAL_ADVICE if is_local(url) else _BUCKET_ADVICE.format(Bucket.of(url).cloud.credentials)
+            advice = _LOCAL_ADVICE if is_local(url) else _BUCKET_ADVICE.format(BucketUrl.of(url).cloud.credentials)
             raise ObjectDenied(f"{str(error).rstrip('.')}. {advice}") from error
         except ObjectStoreError as error:
             if not error.transient or settings.mirror_store:

@@ -21,7 +21,7 @@ from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.placement import AUTO
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 
 _log = get_logger(__name__)
@@ -34,7 +34,7 @@ class CacheConfig:
     url: VolumeUrl
     group: GroupSettings
     cache: CacheSettings
-    access: Access
+    access: ConnectionSecurity
     store: StoreLimits = field(default_factory=StoreLimits)
     buffer_bytes: int = 300 << 20
 

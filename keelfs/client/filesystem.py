@@ -48,7 +48,7 @@ _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class FileSystemOptions:
     """Cache lifetimes in seconds, the access time policy, and cache limits."""
 
     entry_ttl_s: float = 1.0
@@ -64,10 +64,10 @@ class Options:
     acl: bool = False  # POSIX ACLs: enabled on the volume, and the driver makes the kernel enforce them
 
 
-DEFAULTS: Final = Options()
+DEFAULTS: Final = FileSystemOptions()
 
 
-def _caches(meta: MetaApi, data: DataPath, reservation: QuotaReservation | None, options: Options) -> MetadataCache:
+def _caches(meta: MetaApi, data: DataPath, reservation: QuotaReservation | None, options: FileSystemOptions) -> MetadataCache:
     return MetadataCache(
         meta,
         data,
@@ -99,7 +99,7 @@ class FileSystem:
         self,
         meta: MetaApi,
         data: DataPath,
-        options: Options = DEFAULTS,
+        options: FileSystemOptions = DEFAULTS,
         *,
         clock: Callable[[], float] = time.monotonic,
         reservation: QuotaReservation | None = None,

@@ -24,7 +24,7 @@ _compared: Final = attrgetter(
 )
 
 
-class Change(NamedTuple):
+class DiffEntry(NamedTuple):
     """`path`: from the snapshot's directory, which is "." itself."""
 
     path: str
@@ -32,13 +32,13 @@ class Change(NamedTuple):
     is_dir: bool
 
 
-async def diff(at: Snapshots, old: bytes, new: bytes | None) -> list[Change]:
+async def diff(at: Snapshots, old: bytes, new: bytes | None) -> list[DiffEntry]:
     """What has changed from `old` to `new`, by path; a directory comes before its entries. `new` None: the live tree, which
     is not read at one moment. Raises FsError."""
     snapshots = [await at.find(name) for name in (old, new) if name is not None]
     roots = snapshots[0].root, at.ino if new is None else snapshots[1].root
     changed = await _changed(at, snapshots)
-    found = list[Change]()
+    found = list[DiffEntry]()
     waiting = [(b".", await _stat(at, roots[0]), await _stat(at, roots[1]))]
     while waiting:
         path, before, after = waiting.pop()
@@ -50,12 +50,12 @@ async def diff(at: Snapshots, old: bytes, new: bytes | None) -> list[Change]:
     return found
 
 
-def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> list[Change]:
+def _changes(path: str, before: AttrFields | None, after: AttrFields | None) -> list[DiffEntry]:
     if before is not None and after is not None and stat.S_IFMT(before.mode) == stat.S_IFMT(after.mode):
         is_same = split(before.ino)[1] == split(after.ino)[1] and _compared(before) == _compared(after)
-        return [] if is_same else [Change(path, "modified", stat.S_ISDIR(after.mode))]
-    removed = [] if before is None else [Change(path, "removed", stat.S_ISDIR(before.mode))]
-    return removed if after is None else [*removed, Change(path, "added", stat.S_ISDIR(after.mode))]
+        return [] if is_same else [DiffEntry(path, "modified", stat.S_ISDIR(after.mode))]
+    removed = [] if before is None else [DiffEntry(path, "removed", stat.S_ISDIR(before.mode))]
+    return removed if after is None else [*removed, DiffEntry(path, "added", stat.S_ISDIR(after.mode))]
 
 
 def _is_same_tree(before: AttrFields | None, after: AttrFields | None, changed: Container[int]) -> bool:

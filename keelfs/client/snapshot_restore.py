@@ -40,7 +40,7 @@ STAGED: Final = b".keelfs-restore-"
 _PAGE: Final = 1024
 
 
-class Restored(NamedTuple):
+class RestoredFiles(NamedTuple):
     """`restored`: the files and whole trees that were put back. `removed`: the files and directories that had to go. `undo`:
     the name of the snapshot that has what was replaced or removed, or empty if nothing was."""
 
@@ -49,7 +49,7 @@ class Restored(NamedTuple):
     undo: str
 
 
-class Wanted(NamedTuple):
+class FileRestoreOptions(NamedTuple):
     """`path` and `to` start at the session's root, which is `top` in the volume. `files` start at `path`; none means all."""
 
     top: bytes
@@ -59,7 +59,7 @@ class Wanted(NamedTuple):
     to: bytes | None
 
 
-async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
+async def restore(meta: MetaClient, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
     """Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
         cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
@@ -77,7 +77,7 @@ async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
         if not to or await tree.lookup(parent := await tree.parent_of(to), to[-1]) is not None:
             raise FsError(errno.EEXIST, "the new place exists; name one that does not")
         await tree.clone(ways[0][-1], parent, to[-1])
-        return Restored(1, 0, "")
+        return RestoredFiles(1, 0, "")
     walk = _Walk(tree, at)
     for names, way in zip(files, ways, strict=True):
         if not live:
@@ -86,7 +86,7 @@ async def restore(meta: MetaClient, cred: pb.Cred, wanted: Wanted) -> Restored:
             await walk.run(partial(walk.descend, live, names, way[1:]))
         else:
             await walk.run(partial(walk.merge, root, live, b""))
-    return Restored(walk.restored, walk.removed, walk.undo)
+    return RestoredFiles(walk.restored, walk.removed, walk.undo)
 
 
 def _names(path: bytes) -> _Names:

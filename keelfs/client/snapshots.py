@@ -16,7 +16,7 @@ from keelfs.protos import meta_pb2 as pb
 COUNTS: Final = 500
 
 
-class Requests(Protocol):
+class SnapshotRequests(Protocol):
     """The part of MetaClient that snapshots need."""
 
     @property
@@ -26,7 +26,7 @@ class Requests(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class SnapshotDetails:
     """`size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes` are the old versions that are
     charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of the schedule that created
     it. `former_path`: from the volume's root, if its directory was removed or moved since; otherwise empty."""
@@ -51,7 +51,7 @@ class Snapshots:
     """Those at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none. Methods
     raise FsError."""
 
-    meta: Requests
+    meta: SnapshotRequests
     cred: pb.Cred
     path: bytes
     ino: int
@@ -61,7 +61,7 @@ class Snapshots:
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, period=period, cred=self.cred)
         return (await self.meta.change(pb.Request(create_snapshot=create))).first
 
-    async def all(self, counts: int = COUNTS) -> list[Snapshot]:
+    async def all(self, counts: int = COUNTS) -> list[SnapshotDetails]:
         """The directory's snapshots, and those of directories that were at or below the path. The oldest comes first.
         `counts`: see COUNTS."""
         own = await self._list(b"", b"")
@@ -138,7 +138,9 @@ class Snapshots:
         return found
 
 
-def _described(one: pb.SnapshotInfo) -> Snapshot:
+def _described(one: pb.SnapshotInfo) -> SnapshotDetails:
     tree, space = (one.size, one.files, one.directories), (one.kept_bytes, one.kept_inodes, one.frees)
     name, path = os.fsdecode(one.name), os.fsdecode(one.path)
-    return Snapshot(name, one.created_ns, *tree, *space, bool(one.frees_next), tuple(one.holds), one.period, one.backup, path)
+    return SnapshotDetails(
+        name, one.created_ns, *tree, *space, bool(one.frees_next), tuple(one.holds), one.period, one.backup, path
+    )

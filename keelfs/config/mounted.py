@@ -20,7 +20,7 @@ from keelfs.config.runtime_dir import runtime_dir
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.cache_settings import CacheSettings
-    from keelfs.client.session.tls import Access
+    from keelfs.client.session.tls import ConnectionSecurity
     from keelfs.client.volume_url import VolumeUrl
 
 
@@ -75,7 +75,9 @@ class MountRecord:
         self._path = runtime_dir() / f"{_name(mountpoint)}.json"
         self._mountpoint = mountpoint
 
-    def write(self, url: str, access: Access, cache: CacheSettings | None = None, state_dir: Path | None = None) -> None:
+    def write(
+        self, url: str, access: ConnectionSecurity, cache: CacheSettings | None = None, state_dir: Path | None = None
+    ) -> None:
         """Record that this process serves the mountpoint."""
         files = {f"tls_{name}": path for name, path in asdict(access.tls.files).items()} if access.tls is not None else {}
         files["token_file"] = access.token.path if access.token is not None else None

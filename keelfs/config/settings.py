@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.client.blocks.cache_settings import CacheSettings, parse_directories, parse_free_share
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TOKEN_VARIABLE, TokenSource, token_in
 from keelfs.config import own_certificates
 from keelfs.objects.key_source import KEY_VARIABLE, KeySource, forbid_core_dumps
@@ -119,12 +119,12 @@ class Settings:
             return given
         return own_certificates.remembered(map(str, servers)) or given
 
-    def access(self, servers: Iterable[Address | str]) -> Access:
+    def access(self, servers: Iterable[Address | str]) -> ConnectionSecurity:
         """How this client may talk to these servers. Raises ClientError when the files cannot be used."""
         files, token = self.tls_files(servers), self.token()
         if files is not None and token is not None:
             files = ClientTlsFiles(files.ca)
-        return Access(files.context() if files is not None else None, self.insecure, token)
+        return ConnectionSecurity(files.context() if files is not None else None, self.insecure, token)
 
     def token(self) -> TokenSource | None:
         """The token for the client port, if there is one. Raises ClientError, also for an empty variable: a failed

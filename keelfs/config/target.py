@@ -37,7 +37,7 @@ def admin_address(server: Address) -> str:
     return str(Address(server.host, server.port + 1))
 
 
-class Mount(NamedTuple):
+class MountTableEntry(NamedTuple):
     mountpoint: Path
     source: str
     root: Path = Path("/")  # what is seen there of the mounted directory: a bind mount may show a part of it
@@ -50,7 +50,7 @@ class Mount(NamedTuple):
         return b"/".join(part for part in (VolumeUrl.parse(self.source).subdir, b"" if below == b"." else below) if part)
 
 
-def keelfs_mounts() -> list[Mount]:
+def keelfs_mounts() -> list[MountTableEntry]:
     """Every KeelFS mount that this process sees, later ones last."""
     found = []
     for line in mount_lines():
@@ -60,11 +60,11 @@ def keelfs_mounts() -> list[Mount]:
             root, mountpoint, options = before.split(" ")[3:6]
             user = _USER.search(after.rpartition(" ")[2])
             place = Path(unescape(mountpoint)), unescape(source), Path(unescape(root))
-            found.append(Mount(*place, int(user[1]) if user else 0, options.startswith("ro")))
+            found.append(MountTableEntry(*place, int(user[1]) if user else 0, options.startswith("ro")))
     return found
 
 
-def mount_of(path: Path) -> Mount | None:
+def mount_of(path: Path) -> MountTableEntry | None:
     """The KeelFS mount that holds `path`, which need not exist itself."""
     absolute = Path(os.path.abspath(path))
     holding = [m for m in keelfs_mounts() if absolute == m.mountpoint or m.mountpoint in absolute.parents]
@@ -95,7 +95,7 @@ def settings_for(target: str) -> Settings:
     return replace(site, **paths)
 
 
-def require_mount(path: str | Path, instead: str, target: object = "") -> Mount:
+def require_mount(path: str | Path, instead: str, target: object = "") -> MountTableEntry:
     """The KeelFS mount that holds `path`. Raises ClientError, which names `target` (or the path) and says what to give
     `instead`."""
     mount = mount_of(Path(path))
@@ -115,7 +115,7 @@ def located(text: str) -> Path:
     return path
 
 
-def lstat_on(mount: Mount, path: Path) -> os.stat_result:
+def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
     """lstat of a located path. Raises OSError, and ClientError for a symbolic link on the way."""
     at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
     try:
@@ -128,7 +128,7 @@ def lstat_on(mount: Mount, path: Path) -> os.stat_result:
         os.close(fd)
 
 
-def entered(mount: Mount, path: Path) -> Mount:
+def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
     """For a located path below a junction: the attached volume, as if it were mounted there. Otherwise `mount`. The path need
     not exist. Raises ClientError."""
     is_bound = mount.root != Path("/")
@@ -198,7 +198,7 @@ def volume_path(target: str) -> tuple[VolumeUrl, bytes]:
     return VolumeUrl.parse(mount.source), mount.in_volume(path)
 
 
-class Place(NamedTuple):
+class InodeLocation(NamedTuple):
     """An inode of a volume: by its path below the volume's root, or, when `ino` is not 0, by its number."""
 
     volume: str
@@ -206,14 +206,14 @@ class Place(NamedTuple):
     ino: int
 
 
-def place_of(target: str, below: str = "") -> Place:
+def place_of(target: str, below: str = "") -> InodeLocation:
     """What a keel:// URL with a volume, or a path on a mount, names, or the path `below` it. Raises ClientError."""
     if target.startswith(SCHEME):
         url = VolumeUrl.parse(target)
-        return Place(url.volume, b"/".join(part for part in (url.subdir, os.fsencode(below.strip("/"))) if part), 0)
+        return InodeLocation(url.volume, b"/".join(part for part in (url.subdir, os.fsencode(below.strip("/"))) if part), 0)
     path = os.path.join(target, below.strip("/")) if below else target
     url, ino = inode_at(path, "name one, or a keel:// URL")
-    return Place(url.volume, b"", ino)
+    return InodeLocation(url.volume, b"", ino)
 
 
 def volume_of(target: str) -> VolumeUrl:

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Dentry, Ino, Inode, Limits, Session, Settings, Usage, Volume
+from keelfs.core.model import Dentry, Ino, Inode, Limits, SessionRecord, StateSettings, Usage, Volume
 from keelfs.core.result import Result
 
 VERSION: Final = 1
@@ -91,7 +91,7 @@ class DeleteQueueEntry(NamedTuple):
 
 class Acked(NamedTuple):
     """The part of a session that every operation needs: results up to `seq` were dropped; the session's inodes are those of
-    `volume`. `dormant`: see Session. `journaled`: the seq of the last change from its journal that has taken effect;
+    `volume`. `dormant`: see SessionRecord. `journaled`: the seq of the last change from its journal that has taken effect;
     while the session is being deleted, that of the last deleted result. `leased_until`: the version of the last such change
     that was not late. Until then, no other session had changed what the leases of its journal cover."""
 
@@ -106,7 +106,7 @@ class Ledger(NamedTuple):
     """A volume's usage and settings: one value, because every create needs both."""
 
     usage: Usage
-    settings: Settings
+    settings: StateSettings
 
 
 class Trash(NamedTuple):
@@ -137,14 +137,14 @@ class KeptAccount(NamedTuple):
     height: int = 0  # of a directory: an upper bound of the levels of directories below it
 
 
-class Names(NamedTuple):
+class ChargedNames(NamedTuple):
     """The names of a file in one directory, and the bytes that the directory is charged for the file."""
 
     number: int
     bytes: int
 
 
-class Load(NamedTuple):
+class LoadRecord(NamedTuple):
     """The progress of loading a volume from a dump. The dump's node n gets the inode number `first_ino` + n."""
 
     dump: str  # which one
@@ -348,8 +348,8 @@ def encode_names(number: int, charged: int) -> bytes:
     return _NAMES.pack(VERSION, number, charged)
 
 
-def decode_names(value: bytes) -> Names:
-    return Names._make(_unpack(_NAMES, value, "names in a directory"))
+def decode_names(value: bytes) -> ChargedNames:
+    return ChargedNames._make(_unpack(_NAMES, value, "names in a directory"))
 
 
 def encode_backlog(after: int, *, again: bool) -> bytes:
@@ -383,7 +383,7 @@ def encode_ledger(ledger: Ledger) -> bytes:
     return encode_ledger_of(*ledger.usage, ledger.settings)
 
 
-def encode_ledger_of(used: int, inodes: int, settings: Settings) -> bytes:
+def encode_ledger_of(used: int, inodes: int, settings: StateSettings) -> bytes:
     capacity, capacity_inodes, inline, acl, trash_days, slices_min = settings
     without = 0 if acl else _WITHOUT_ACL
     if slices_min:
@@ -400,7 +400,7 @@ def decode_ledger(value: bytes) -> Ledger:
     return Ledger(Usage(used, inodes), settings)
 
 
-def ledger_fields(value: bytes) -> tuple[int, int, Settings]:
+def ledger_fields(value: bytes) -> tuple[int, int, StateSettings]:
     """The bytes, the inodes and the settings in a ledger."""
     settings = _ledger_settings(value[_LEDGER_USAGE.size :])
     if settings is None or value[0] != VERSION:
@@ -410,7 +410,7 @@ def ledger_fields(value: bytes) -> tuple[int, int, Settings]:
 
 
 @lru_cache(1024)
-def _ledger_settings(rest: bytes) -> Settings | None:
+def _ledger_settings(rest: bytes) -> StateSettings | None:
     """Decode what follows the usage, which rarely changes. None if it is damaged."""
     value = bytes(_LEDGER_USAGE.size) + rest  # the layouts are those of whole ledgers
     if len(value) not in _LEDGERS:
@@ -419,7 +419,7 @@ def _ledger_settings(rest: bytes) -> Settings | None:
     without, *numbers = more or [0]
     if without not in (0, _WITHOUT_ACL) or (more and not more[-1]):  # the encoder leaves out a last field that is 0
         return None
-    return Settings(capacity, capacity_inodes, inline, not without, *numbers)
+    return StateSettings(capacity, capacity_inodes, inline, not without, *numbers)
 
 
 def encode_trash(ino: int, days: int) -> bytes:
@@ -533,7 +533,7 @@ _LOAD: Final = struct.Struct(">BQQQQHH")
 _LOAD_ORIGIN: Final = struct.Struct(">HH")
 
 
-def encode_session(session: Session) -> bytes:
+def encode_session(session: SessionRecord) -> bytes:
     """The session without its number (the key) and acked_seq (which has its own key). The identity follows the client's name
     after a byte that UTF-8 does not use."""
     client = session.client.encode() + (b"\xff" + session.identity.encode() if session.identity else b"")
@@ -546,10 +546,10 @@ def root_of_session(value: bytes) -> tuple[int, int]:
     return _SESSION.unpack_from(value)[1:3] if len(value) >= _SESSION.size else (0, 0)
 
 
-def decode_session(number: int, value: bytes, acked_seq: int) -> Session:
+def decode_session(number: int, value: bytes, acked_seq: int) -> SessionRecord:
     (volume, root, opened_index), (secret, names) = _with_tails(_SESSION, value, f"session {number}")
     client, _, identity = names.partition(b"\xff")
-    return Session(number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity))
+    return SessionRecord(number, volume, Ino(root), secret, _text(client), opened_index, acked_seq, _text(identity))
 
 
 def encode_volume(volume: Volume) -> bytes:
@@ -565,13 +565,13 @@ def decode_volume(number: int, value: bytes) -> Volume:
     return Volume(number, _text(name), Ino(root), _text(settings), created_ns, *states)
 
 
-def encode_load(load: Load) -> bytes:
+def encode_load(load: LoadRecord) -> bytes:
     dump = load.dump.encode()
     head = _LOAD.pack(VERSION, load.first_ino, load.nodes_max, load.nodes, load.batches, len(dump), len(load.origins))
     return head + dump + b"".join([_LOAD_ORIGIN.pack(*one) for one in load.origins])
 
 
-def decode_load(value: bytes) -> Load:
+def decode_load(value: bytes) -> LoadRecord:
     if len(value) < _LOAD.size or value[0] != VERSION:
         raise _corrupt("load", value)
     _, first_ino, nodes_max, nodes, batches, dump, origins = _LOAD.unpack_from(value)
@@ -579,7 +579,7 @@ def decode_load(value: bytes) -> Load:
     if len(value) != start + origins * _LOAD_ORIGIN.size:
         raise _corrupt("load", value)
     found = tuple([(old, new) for old, new in _LOAD_ORIGIN.iter_unpack(value[start:])])
-    return Load(_text(value[_LOAD.size : start]), first_ino, nodes_max, nodes, batches, found)
+    return LoadRecord(_text(value[_LOAD.size : start]), first_ino, nodes_max, nodes, batches, found)
 
 
 def _with_tails(layout: struct.Struct, value: bytes, what: str) -> tuple[tuple[int, ...], tuple[bytes, bytes]]:

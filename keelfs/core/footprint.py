@@ -44,7 +44,7 @@ _MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrVa
 _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTIME_NOW)
 
 
-class Fields(NamedTuple):
+class FootprintFields(NamedTuple):
     """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position.
     `batch`: a list of new files, each of which has the `parents`."""
 
@@ -54,9 +54,9 @@ class Fields(NamedTuple):
     batch: str = ""
 
 
-def _fields(uses: tuple[ByNumber | ByName, ...]) -> Fields:
+def _fields(uses: tuple[ByNumber | ByName, ...]) -> FootprintFields:
     named = [use for use in uses if isinstance(use, ByName)]
-    return Fields(
+    return FootprintFields(
         inodes=tuple(use.field for use in uses if isinstance(use, ByNumber)),
         parents=tuple(use.field for use in named),
         names=tuple(use.existing for use in named if use.existing),

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from keelfs.core.errors import CorruptState
 
 
-class Kind(NamedTuple):
+class KeyKind(NamedTuple):
     """A row of the table: the name of a prefix, the rest of the key, and the value."""
 
     prefix: bytes
@@ -80,96 +80,104 @@ MOVE: Final = b"2"
 JUNCTION: Final = b"3"
 
 TABLE: Final = (
-    Kind(INODE, "inode", "ino u64", "the inode, without its number"),
-    Kind(DENTRY, "entry by name", "parent u64, name 1..255", "kind of value and type u8, ino u64, cookie u32 or u64"),
-    Kind(LISTING, "entry by cookie", "parent u64, cookie u64", "kind of value and type u8, ino u64, name"),
-    Kind(CHUNK, "extents of a chunk", "ino u64, chunk u32", "version u8, 24 bytes per extent; never empty"),
-    Kind(INLINE, "bytes of an inline slice", "slice u64", "the bytes"),
-    Kind(XATTR, "extended attribute", "ino u64, name 1..255", "the bytes"),
-    Kind(SYMLINK, "target of a symbolic link", "ino u64", "the bytes"),
-    Kind(LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"),
-    Kind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
-    Kind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
-    Kind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
-    Kind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
-    Kind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
-    Kind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
-    Kind(
+    KeyKind(INODE, "inode", "ino u64", "the inode, without its number"),
+    KeyKind(DENTRY, "entry by name", "parent u64, name 1..255", "kind of value and type u8, ino u64, cookie u32 or u64"),
+    KeyKind(LISTING, "entry by cookie", "parent u64, cookie u64", "kind of value and type u8, ino u64, name"),
+    KeyKind(CHUNK, "extents of a chunk", "ino u64, chunk u32", "version u8, 24 bytes per extent; never empty"),
+    KeyKind(INLINE, "bytes of an inline slice", "slice u64", "the bytes"),
+    KeyKind(XATTR, "extended attribute", "ino u64, name 1..255", "the bytes"),
+    KeyKind(SYMLINK, "target of a symbolic link", "ino u64", "the bytes"),
+    KeyKind(
+        LINK, "names of a file in a directory", "ino u64, parent u64", "count u32, bytes charged u64; only while nlink > 1"
+    ),
+    KeyKind(BACKLOG, "file with directories to recharge", "ino u64", "last directory done u64, whether a round follows u8"),
+    KeyKind(ORPHAN, "orphan", "ino u64", "version u8, where it was; nlink is 0"),
+    KeyKind(DELETE_QUEUE, "delete queue", "slice u64", "size, volume, time queued"),
+    KeyKind(SLICE_REFS, "further owners of a slice", "slice u64", "how many, u64; absent = one owner"),
+    KeyKind(DIGESTS, "digests of a slice", "slice u64", "version u8, 32 bytes per block"),
+    KeyKind(SESSION, "session", "session u64", "volume, root, secret, client, identity, index at which it was opened"),
+    KeyKind(
         SESSION_ACKED,
         "what a session has acknowledged",
         "session u64",
         "acked seq u64, volume u32, dormant u32, last seq of its journal u64, its last version that was not late u64",
     ),
-    Kind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
-    Kind(INODE_ALLOCATION, "inode numbers allocated to a session", "session u64", "pairs of first and last, u64 each"),
-    Kind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),
-    Kind(VOLUME_NAME, "volume by name", "name", "volume u32"),
-    Kind(
+    KeyKind(RESULT, "result of an operation", "session u64, seq u64", "the result"),
+    KeyKind(INODE_ALLOCATION, "inode numbers allocated to a session", "session u64", "pairs of first and last, u64 each"),
+    KeyKind(VOLUME, "volume", "volume u32", "name, root, settings, time created, state"),
+    KeyKind(VOLUME_NAME, "volume by name", "name", "volume u32"),
+    KeyKind(
         LEDGER,
         "usage and limits of a volume",
         "volume u32",
         "bytes, inodes; capacity bytes, inodes; inline bytes; after a move to another store, the lowest new slice",
     ),
-    Kind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the list as its attribute has it"),
-    Kind(ACL_NUMBER, "access control list by value", "SHA-256 of volume u32 and list", "number u64"),
-    Kind(COUNTER, "counter", "one byte", "the next number to give, u64"),
-    Kind(
+    KeyKind(ACL, "access control list", "number u64", "version u8, volume u32, uses u64, the list as its attribute has it"),
+    KeyKind(ACL_NUMBER, "access control list by value", "SHA-256 of volume u32 and list", "number u64"),
+    KeyKind(COUNTER, "counter", "one byte", "the next number to give, u64"),
+    KeyKind(
         META,
         "about the state itself",
         "name",
         "the format of the state; the time of the last entry, ns; of a mirror, whose and how far; who replaced whom",
     ),
-    Kind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
-    Kind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
-    Kind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
-    Kind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
-    Kind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
-    Kind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
-    Kind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
-    Kind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
-    Kind(
+    KeyKind(LOCKS, "locks of an inode", "ino u64, kind u8", "who holds which ranges, who waits in which order"),
+    KeyKind(LOCKED_BY, "inode that a session locks", "session u64, ino u64, kind u8", "version u8"),
+    KeyKind(LOCK_WAIT, "wait for a lock", "session u64, seq u64", "ino u64, kind u8, owner u64"),
+    KeyKind(LOCK_COUNT, "locks of a session", "session u64", "how many it holds or waits for, u64; absent = none"),
+    KeyKind(TREE, "account of a directory", "ino u64", "parent u64; bytes, files, directories, levels below it; limits"),
+    KeyKind(OWNER, "account of a user or group", "volume u32, `u` or `g`, id u32", "as of a directory, parent 0"),
+    KeyKind(LIMITED, "directory with limits", "volume u32, ino u64", "version u8"),
+    KeyKind(LOAD, "load of a dump", "volume u32", "dump, first ino, numbers kept, next node and batch, origins"),
+    KeyKind(
         SLICE_ALLOCATION, "slice numbers allocated to a session", "session u64", "pairs of first and last, u64 each, ascending"
     ),
-    Kind(SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"),
-    Kind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
-    Kind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
-    Kind(
+    KeyKind(
+        SLICE_USES, "slice numbers that a session has used", "last slice of a page u64", "session u64, 256 bits, open packs"
+    ),
+    KeyKind(TRASH, "trash; tree being removed", "volume u32, 0 u64; volume u32, ino u64", "`.trash` and its days; how far"),
+    KeyKind(CLONE, "copy without a place yet", "session u64, seq u64", "volume, first ino, numbers kept, numbers used"),
+    KeyKind(
         MIRRORED_BY,
         "position of a mirror",
         "its cluster's id",
         "index and time up to which it has everything, when reported, where, what it holds",
     ),
-    Kind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
-    Kind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
-    Kind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; the keys of its accounts"),
-    Kind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
-    Kind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
-    Kind(SNAPSHOT, "snapshot", "volume u32, slot u16", "version u8, JSON"),
-    Kind(SNAPSHOT_NAME, "snapshot by name", "volume u32, directory u64, name 1..255", "number u64"),
-    Kind(
+    KeyKind(QUARANTINE, "damaged volume", "volume u32", "entry and time since which it is read-only, and why"),
+    KeyKind(GRANTS, "grants of an identity", "name", "version u8, a line of JSON for each"),
+    KeyKind(REMOVAL, "removal", "ino u64", "stage, volume, turn, cookie, bytes, inodes; the keys of its accounts"),
+    KeyKind(BUDGET, "budget of an account", "key of the account", "volume; bytes and inodes in the trash, and outside; turns"),
+    KeyKind(QUEUE, "trash of an account, by age", "key of the account, turn u64", "ino u64"),
+    KeyKind(SNAPSHOT, "snapshot", "volume u32, slot u16", "version u8, JSON"),
+    KeyKind(SNAPSHOT_NAME, "snapshot by name", "volume u32, directory u64, name 1..255", "number u64"),
+    KeyKind(
         SNAPSHOT_AGE,
         "snapshot by age",
         "volume u32, directory or creator u64 or 0, scope u8, inverted number u64",
         "version u8",
     ),
-    Kind(
+    KeyKind(
         SNAPSHOT_HEAD,
         "snapshots of a directory",
         "volume u32, directory or creator u64 or 0",
         "newest by scope, counts, last slot",
     ),
-    Kind(SNAPSHOT_SPACE, "space that a snapshot keeps", "volume u32, number u64", "bytes, inodes; absent = none"),
-    Kind(DELETED_SNAPSHOT, "snapshot being removed", "volume u32, number u64", "version u8, the last key done"),
-    Kind(HISTORY, "snapshots that contain an inode", "ino u64", "volume, the newest, its next cookie; spans of numbers"),
-    Kind(VERSION, "saved version of a key", "ino u64, prefix, rest of the key, 0 u8, number u64", "volume, the value if any"),
-    Kind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
-    Kind(
+    KeyKind(SNAPSHOT_SPACE, "space that a snapshot keeps", "volume u32, number u64", "bytes, inodes; absent = none"),
+    KeyKind(DELETED_SNAPSHOT, "snapshot being removed", "volume u32, number u64", "version u8, the last key done"),
+    KeyKind(HISTORY, "snapshots that contain an inode", "ino u64", "volume, the newest, its next cookie; spans of numbers"),
+    KeyKind(
+        VERSION, "saved version of a key", "ino u64, prefix, rest of the key, 0 u8, number u64", "volume, the value if any"
+    ),
+    KeyKind(CHANGED, "key that changed after a snapshot", "number u64, the key", "volume u32"),
+    KeyKind(
         SCHEDULE, "schedule of snapshots", "volume u32, directory u64", "version u8; hourly, daily, weekly, u16 each; creator"
     ),
-    Kind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
-    Kind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32, created i64"),
-    Kind(MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"),
-    Kind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
+    KeyKind(RAFT_GROUP, "Raft group", "number u8", "version u8, JSON"),
+    KeyKind(PLACE, "place of a volume", "name", "version u8, group u8, moves u32, created i64"),
+    KeyKind(
+        MOVE, "move of a volume", "`v`, volume u32; `k`, volume u32, received key", "version u8, phase u8, JSON; version u8"
+    ),
+    KeyKind(JUNCTION, "junction", "volume u32, name of the attached volume", "ino u64"),
 )
 
 #: Counters assign each number once. Inode 1 is the root of a mount in FUSE, so the first real inode is 2.

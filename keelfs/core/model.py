@@ -35,7 +35,7 @@ INLINE_MAX: Final = 64 << 10
 #: Inline slices lie within this many times `inline_bytes` from the start of a file, so that a file which is rewritten in small
 #: pieces cannot move into the metadata as a whole.
 INLINE_REACH: Final = 16
-#: `Session.dormant` while the session's locks or results are being deleted in steps.
+#: `SessionRecord.dormant` while the session's locks or results are being deleted in steps.
 CLOSING: Final = 2**32 - 1
 #: A commit that spills may hold this many inline bytes, within this many bytes from the start of the file.
 SPILL_MAX: Final = 1 << 20
@@ -133,7 +133,7 @@ class Extent(NamedTuple):
     inline: bool  # the slice's data is stored in the metadata
 
 
-class Session(NamedTuple):
+class SessionRecord(NamedTuple):
     """A client's session. `acked_seq`: results up to this seq were dropped and may not be requested again."""
 
     session: int
@@ -201,7 +201,7 @@ class Limits(NamedTuple):
         return self.inodes or implied_inodes(self.bytes)
 
 
-class Settings(NamedTuple):
+class StateSettings(NamedTuple):
     """The settings of a volume that the state machine itself uses (a subset of settings_json)."""
 
     capacity_bytes: int  # 0 = no limit

@@ -16,7 +16,7 @@ from keelfs.core import codec, keys
 from keelfs.core.context import load_known
 from keelfs.core.errors import FsError
 from keelfs.core.model import DIRECTORY_TYPE, NAME_MAX, Dentry, Inode
-from keelfs.core.reads import DirEntry, Page
+from keelfs.core.reads import ListingEntry, Page
 from keelfs.core.snapshots.namespace import WithSnapshots, is_list
 
 #: A page ends when it has passed over this many names, which a snapshot does not have.
@@ -34,14 +34,14 @@ def page(txn: WithSnapshots, directory: Inode, unlisted: bytes, start: bytes, li
     one is empty. `directory` and `unlisted` are from `reads.listable`; `start` may be any bytes."""
     if limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
-    entries, passed = list[DirEntry](), list[bytes]()
+    entries, passed = list[ListingEntry](), list[bytes]()
     for name, dentry in _in_order(txn, directory.ino, start[: NAME_MAX + 2]):
         if dentry is None:
             passed.append(name)
         elif name != unlisted:
             if len(entries) == limit:
                 break
-            entries.append(DirEntry(name, dentry.cookie, dentry, load_known(txn, dentry.ino) if attrs else None))
+            entries.append(ListingEntry(name, dentry.cookie, dentry, load_known(txn, dentry.ino) if attrs else None))
         if len(passed) == PASSED_MAX:
             break
     else:

@@ -32,8 +32,8 @@ from keelfs.core.model import (
     Extent,
     Ino,
     Inode,
-    Session,
-    Settings,
+    SessionRecord,
+    StateSettings,
     Usage,
     Volume,
 )
@@ -56,7 +56,7 @@ _T = TypeVar("_T")
 _ANSWER_BYTES_MAX: Final = 64 << 10
 
 
-class DirEntry(NamedTuple):
+class ListingEntry(NamedTuple):
     """One entry of a listing. `inode` is set only on request."""
 
     name: bytes
@@ -69,7 +69,7 @@ class Page(NamedTuple):
     """A part of a listing in cookie order. `eof`: nothing follows the last entry."""
 
     directory: Inode
-    entries: list[DirEntry]
+    entries: list[ListingEntry]
     eof: bool
 
 
@@ -92,9 +92,9 @@ class PendingDeletion(NamedTuple):
     queued_ns: int
 
 
-class StatFs(NamedTuple):
+class VolumeStats(NamedTuple):
     usage: Usage
-    settings: Settings
+    settings: StateSettings
 
 
 def getattr(txn: ReadTxn, ino: int) -> Inode:
@@ -165,7 +165,7 @@ def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False,
     directory, hidden = listable(txn, ino, cred)
     if limit < 1:
         raise FsError(errno.EINVAL, "limit is at least 1")
-    entries: list[DirEntry] = []
+    entries: list[ListingEntry] = []
     pairs = txn.scan(keys.listings(ino), keys.listing(ino, after)) if after < 1 << 64 else iter(())
     for key, value in pairs:
         number, kind, name = codec.decode_listing(value)
@@ -175,7 +175,7 @@ def readdir(txn: ReadTxn, ino: int, after: int, limit: int, attrs: bool = False,
             return Page(directory, entries, False)
         cookie = keys.number_at(key, 9)
         inode = load_known(txn, number) if attrs else None
-        entries.append(DirEntry(name, cookie, Dentry(number, kind, cookie), inode))
+        entries.append(ListingEntry(name, cookie, Dentry(number, kind, cookie), inode))
     return Page(directory, entries, True)
 
 
@@ -354,13 +354,13 @@ def paths(txn: ReadTxn, ino: int, limit: int = 16) -> list[bytes]:
     return list(filter(None, inode_paths.search(txn, ino, limit)))
 
 
-def statfs(txn: ReadTxn, volume: int) -> StatFs:
+def statfs(txn: ReadTxn, volume: int) -> VolumeStats:
     """Usage and limits of a volume."""
     value = txn.get(keys.ledger(volume))
     if value is None:
         raise FsError(errno.ENOENT, f"volume {volume} does not exist")
     held = codec.decode_ledger(value)
-    return StatFs(held.usage, held.settings)
+    return VolumeStats(held.usage, held.settings)
 
 
 def volume(txn: ReadTxn, volume_id: int) -> Volume:
@@ -383,7 +383,7 @@ def volumes(txn: ReadTxn) -> Iterator[Volume]:
     return (one for one in found if not one.away)
 
 
-def session(txn: ReadTxn, number: int) -> Session | None:
+def session(txn: ReadTxn, number: int) -> SessionRecord | None:
     """The session if it is open or dormant, or None. No leader has the sessions of a volume that a move has frozen."""
     value = txn.get(keys.session(number))
     if value is None or moves.is_frozen(txn, codec.root_of_session(value)[0]):
@@ -401,7 +401,7 @@ def leased_until(txn: ReadTxn, session: int) -> int:
     return 0 if acked is None else codec.decode_acked(acked).leased_until
 
 
-def sessions(txn: ReadTxn) -> Iterator[Session]:
+def sessions(txn: ReadTxn) -> Iterator[SessionRecord]:
     """All open and dormant sessions whose records are sound, by number."""
     return _sound(txn.scan(keys.SESSION), lambda key, _: session(txn, keys.number_at(key)))
 

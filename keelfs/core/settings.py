@@ -1,6 +1,6 @@
 """Parses and checks the settings of a volume.
 
-`settings_json` is stored unchanged. The state machine uses six of its fields (model.Settings): capacity_bytes and
+`settings_json` is stored unchanged. The state machine uses six of its fields (model.StateSettings): capacity_bytes and
 capacity_inodes (0 or absent = no limit; the root counts as one inode), inline_bytes (absent = 4096), acl (absent = true),
 trash_days and slices_min (absent = 0).
 """
@@ -12,7 +12,7 @@ import json
 from typing import Final
 
 from keelfs.core.errors import FsError
-from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, Settings
+from keelfs.core.model import DURABILITIES, INLINE_MAX, TRASH_DAYS_MAX, StateSettings
 
 SETTINGS_MAX: Final = 64 << 10
 _BRACKETS_MAX: Final = 256
@@ -27,7 +27,7 @@ _FIELDS: Final = {
 _OTHERS: Final = {"backup_interval_s": (0, 2**31), "backup_count": (1, 100_000)}
 
 
-def parse_settings(text: str) -> Settings:
+def parse_settings(text: str) -> StateSettings:
     """The settings that the state machine uses; EINVAL if the text is not valid settings."""
     fields = parse_object(text)
     has_acl = fields.get("acl", True)
@@ -39,7 +39,7 @@ def parse_settings(text: str) -> Settings:
         _field(fields, name, *bounds)
     trash_days = _field(fields, "trash_days", 0, TRASH_DAYS_MAX)
     limits = [_field(fields, name, *bounds) for name, bounds in _FIELDS.items()]
-    return Settings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
+    return StateSettings._make([*limits, has_acl, trash_days, _field(fields, "slices_min", 0, 2**63 - 1)])
 
 
 def parse_object(text: str) -> dict[str, object]:

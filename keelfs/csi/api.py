@@ -46,7 +46,7 @@ _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class ResourceKind:
     api_version: str
     name: str
     plural: str
@@ -59,17 +59,17 @@ class Kind:
         return "/".join(filter(None, (group, self.api_version, namespace and f"namespaces/{namespace}", self.plural, name)))
 
 
-CLAIM: Final = Kind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
-CONFIG_MAP: Final = Kind("v1", "ConfigMap", "configmaps")
-STATEFUL_SET: Final = Kind("apps/v1", "StatefulSet", "statefulsets")
-EVENT: Final = Kind("v1", "Event", "events")
-LIMIT_RANGE: Final = Kind("v1", "LimitRange", "limitranges")
-NODE: Final = Kind("v1", "Node", "nodes")
-PERSISTENT_VOLUME: Final = Kind("v1", "PersistentVolume", "persistentvolumes")
-POD: Final = Kind("v1", "Pod", "pods")
-SECRET: Final = Kind("v1", "Secret", "secrets")
-CSI_NODE: Final = Kind("storage.k8s.io/v1", "CSINode", "csinodes")
-STORAGE_CLASS: Final = Kind("storage.k8s.io/v1", "StorageClass", "storageclasses")
+CLAIM: Final = ResourceKind("v1", "PersistentVolumeClaim", "persistentvolumeclaims")
+CONFIG_MAP: Final = ResourceKind("v1", "ConfigMap", "configmaps")
+STATEFUL_SET: Final = ResourceKind("apps/v1", "StatefulSet", "statefulsets")
+EVENT: Final = ResourceKind("v1", "Event", "events")
+LIMIT_RANGE: Final = ResourceKind("v1", "LimitRange", "limitranges")
+NODE: Final = ResourceKind("v1", "Node", "nodes")
+PERSISTENT_VOLUME: Final = ResourceKind("v1", "PersistentVolume", "persistentvolumes")
+POD: Final = ResourceKind("v1", "Pod", "pods")
+SECRET: Final = ResourceKind("v1", "Secret", "secrets")
+CSI_NODE: Final = ResourceKind("storage.k8s.io/v1", "CSINode", "csinodes")
+STORAGE_CLASS: Final = ResourceKind("storage.k8s.io/v1", "StorageClass", "storageclasses")
 
 
 class ApiError(ClientError):
@@ -80,7 +80,7 @@ class ApiError(ClientError):
         self.status = status
 
 
-class Listing(NamedTuple):
+class ResourceList(NamedTuple):
     items: list[Json]
     version: str  # from which a watch continues
 
@@ -112,31 +112,33 @@ class Api:
     async def close(self) -> None:
         await self._http.aclose()
 
-    async def get(self, kind: Kind, name: str, namespace: str = "") -> Json | None:
+    async def get(self, kind: ResourceKind, name: str, namespace: str = "") -> Json | None:
         """None if it does not exist."""
         if name:
             with _unless_missing():
                 return await self._request("GET", kind.path(namespace, name))
         return None
 
-    async def listing(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> Listing:
+    async def listing(self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = "") -> ResourceList:
         """`labels`, `fields`: selectors, as for kubectl."""
         pages = [page async for page in self.pages(kind, namespace, labels=labels, fields=fields)]
-        return Listing([one for page in pages for one in page.items], pages[-1].version)
+        return ResourceList([one for page in pages for one in page.items], pages[-1].version)
 
-    async def pages(self, kind: Kind, namespace: str = "", *, labels: str = "", fields: str = "") -> AsyncGenerator[Listing]:
+    async def pages(
+        self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = ""
+    ) -> AsyncGenerator[ResourceList]:
         """The same in pieces, at least one."""
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": str(_PAGE)}
         while True:
             page = await self._request("GET", kind.path(namespace), query=query)
             items = [{"apiVersion": kind.api_version, "kind": kind.name, **one} for one in page["items"] or ()]
-            yield Listing(items, page["metadata"]["resourceVersion"])
+            yield ResourceList(items, page["metadata"]["resourceVersion"])
             query["continue"] = page["metadata"].get("continue", "")
             if not query["continue"]:
                 return
 
     async def watch(
-        self, kind: Kind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""
+        self, kind: ResourceKind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""
     ) -> AsyncGenerator[tuple[str, Json]]:
         """ADDED, MODIFIED, DELETED or BOOKMARK with the object, until the server ends the watch after some minutes. Status 410:
         the version is too old, list again."""
@@ -156,26 +158,28 @@ class Api:
                             raise ApiError(change["object"].get("message", ""), change["object"].get("code", 0))
                         yield change["type"], change["object"]
 
-    async def create(self, kind: Kind, new: Json) -> Json:
+    async def create(self, kind: ResourceKind, new: Json) -> Json:
         """`apiVersion` and `kind` are added."""
         body = {"apiVersion": kind.api_version, "kind": kind.name, **new}
         return await self._request("POST", kind.path(new["metadata"].get("namespace", "")), body)
 
-    async def replace(self, kind: Kind, changed: Json) -> Json:
+    async def replace(self, kind: ResourceKind, changed: Json) -> Json:
         """Refused with 409 if the object has changed since its `metadata.resourceVersion`."""
         metadata = changed["metadata"]
         body = {"apiVersion": kind.api_version, "kind": kind.name, **changed}
         return await self._request("PUT", kind.path(metadata.get("namespace", ""), metadata["name"]), body)
 
     async def patch(
-        self, kind: Kind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
+        self, kind: ResourceKind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
     ) -> Json:
         """A merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with 409
         if the object has changed. `status`: of that subresource."""
         form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
         return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
 
-    async def delete(self, kind: Kind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None) -> None:
+    async def delete(
+        self, kind: ResourceKind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None
+    ) -> None:
         """A missing object is no error. `uid`: refuse with 409 if the name belongs to another object by now."""
         assert name, "without a name, this would delete all objects of the kind"
         options = {"preconditions": {"uid": uid} if uid else None, "gracePeriodSeconds": grace_s}

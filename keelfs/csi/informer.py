@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.csi.api import Api, ApiError, Json, Kind
+from keelfs.csi.api import Api, ApiError, Json, ResourceKind
 
 T = TypeVar("T")
 
@@ -24,7 +24,7 @@ class Informer(Generic[T]):
     """`extract` returns None for an object that is of no interest. `labels`, `fields`: selectors."""
 
     def __init__(
-        self, api: Api, kind: Kind, extract: Callable[[Json], T | None], *, labels: str = "", fields: str = ""
+        self, api: Api, kind: ResourceKind, extract: Callable[[Json], T | None], *, labels: str = "", fields: str = ""
     ) -> None:
         self.by_uid: dict[str, T] = {}
         self.is_listed = False

@@ -6,13 +6,13 @@ from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 from keelfs.metrics.process import BASIC
 from keelfs.protos.latency import Durations
 
 
 @dataclass(frozen=True, slots=True)
-class Calls:
+class CallMetrics:
     counts: Counter[tuple[str, str]] = field(default_factory=Counter)  # by call and status code
     durations: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))  # by call
 
@@ -21,8 +21,8 @@ class Calls:
         self.durations[call].observe(seconds)
 
 
-_ROWS: Final[tuple[Metric[Calls], ...]] = (
+_ROWS: Final[tuple[Metric[CallMetrics], ...]] = (
     Metric("keelfs_csi_calls_total", "counter", "CSI calls that have ended.", lambda it: it.counts, ("call", "code")),
     Metric("keelfs_csi_call_duration_seconds", "histogram", "Time to answer a CSI call.", lambda it: it.durations, ("call",)),
 )
-PLUGIN: Final[tuple[Group[Calls, Any], ...]] = (Group(lambda calls: calls, _ROWS), *BASIC)
+PLUGIN: Final[tuple[MetricGroup[CallMetrics, Any], ...]] = (MetricGroup(lambda calls: calls, _ROWS), *BASIC)

@@ -40,7 +40,7 @@ _COUNT_MAX: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class CsiMountOptions:
     """Valid options. A later one overrides an earlier one."""
 
     words: tuple[str, ...] = ()

@@ -22,7 +22,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
-from keelfs.csi.metrics import PLUGIN, Calls
+from keelfs.csi.metrics import PLUGIN, CallMetrics
 from keelfs.csi.names import DRIVER
 from keelfs.metrics.endpoint import serving_in_client
 from keelfs.protos import csi_pb2 as csi
@@ -113,7 +113,7 @@ class OneAtATime:
         await cancel_all(self._running.values())
 
 
-class Identity(csi_pb2_grpc.IdentityServicer):
+class IdentityService(csi_pb2_grpc.IdentityServicer):
     """`topology`: the nodes report where they are."""
 
     def __init__(self, *, topology: bool = False) -> None:
@@ -141,7 +141,7 @@ class Identity(csi_pb2_grpc.IdentityServicer):
 class _Statuses(grpc.aio.ServerInterceptor):
     """The boundary at which exceptions become status codes, and calls are counted."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: CallMetrics) -> None:
         self._calls = calls
 
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
@@ -174,9 +174,9 @@ async def serving(
 ) -> AsyncIterator[None]:
     """Serve the identity service, and the services that `add` adds, on a Unix socket. A socket that a predecessor left is
     replaced. `metrics`: an address for metrics and probes, which opens after the socket. Raises ClientError."""
-    calls = Calls()
+    calls = CallMetrics()
     server = grpc.aio.server(interceptors=[_Statuses(calls)], options=[decoding.NO_COMPRESSION])
-    csi_pb2_grpc.add_IdentityServicer_to_server(Identity(topology=topology), server)
+    csi_pb2_grpc.add_IdentityServicer_to_server(IdentityService(topology=topology), server)
     add(server)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -19,29 +19,29 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_size
 from keelfs.core.access.grant import Role
-from keelfs.dashboard.snapshots import Directory
-from keelfs.dashboard.visit import Fields, Visit, place_text, url
+from keelfs.dashboard.snapshots import AdminDirectory
+from keelfs.dashboard.visit import FormFields, Visit, place_text, url
 from keelfs.protos import admin_pb2
 
 #: To restore a tree, the whole trash has to be read.
 RESTORE_INODES_MAX: Final = 100_000
 
 
-def _back_up(client: AdminClient, query: Fields, _: Fields) -> str:
+def _back_up(client: AdminClient, query: FormFields, _: FormFields) -> str:
     made = client.run_backup(query.text("volume"))
     return f"Volume {made.volume} is backed up as {made.name}."
 
 
-def _transfer(client: AdminClient, query: Fields, _: Fields) -> str:
+def _transfer(client: AdminClient, query: FormFields, _: FormFields) -> str:
     client.choose_leader(query.number("group") or 1, query.text("node"))
     return f"{query.text('node')} leads now."
 
 
-def _of_group(query: Fields) -> str:
+def _of_group(query: FormFields) -> str:
     return f" of Raft group {group}" if (group := query.number("group")) else ""
 
 
-def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
+def _set_quota(client: AdminClient, query: FormFields, form: FormFields) -> str:
     request = admin_pb2.SetQuotaRequest(whose=admin_pb2.QuotaRequest(volume=query.text("volume"), path=query.raw("path")))
     if not form.text("bytes") and not form.text("inodes"):
         raise ClientError("give a size, a number of inodes, or both", exit_code=ExitCode.USAGE)
@@ -58,7 +58,7 @@ def _set_quota(client: AdminClient, query: Fields, form: Fields) -> str:
     return f"The quota of {_directory(query)} allows {size} and {inodes} inodes now."
 
 
-def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
+def _restore(client: AdminClient, query: FormFields, _: FormFields) -> str:
     volume = query.text("volume")
     if client.recent_trash(volume, b"", ()).inodes > RESTORE_INODES_MAX:
         raise ClientError(
@@ -82,17 +82,17 @@ def _restore(client: AdminClient, query: Fields, _: Fields) -> str:
     return f"{counted(len(outcomes), 'file or directory is', 'files and directories are')} restored."
 
 
-def _create_snapshot(client: AdminClient, query: Fields, form: Fields) -> str:
-    Directory(client, query.text("volume"), query.raw("path")).run(lambda at: at.create(form.text("name").encode()))
+def _create_snapshot(client: AdminClient, query: FormFields, form: FormFields) -> str:
+    AdminDirectory(client, query.text("volume"), query.raw("path")).run(lambda at: at.create(form.text("name").encode()))
     return f"The snapshot {form.text('name')} of {_directory(query)} is created."
 
 
-def _delete_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
-    Directory(client, query.text("volume"), query.raw("path")).run(lambda at: at.delete(query.raw("snapshot")))
+def _delete_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
+    AdminDirectory(client, query.text("volume"), query.raw("path")).run(lambda at: at.delete(query.raw("snapshot")))
     return f"The snapshot {_snapshot(query)} is deleted."
 
 
-def _restore_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
+def _restore_snapshot(client: AdminClient, query: FormFields, _: FormFields) -> str:
     done = json.loads(
         client.snapshots("RestoreSnapshot", query.text("volume"), query.raw("path"), query.raw("snapshot")).response
     )
@@ -100,29 +100,29 @@ def _restore_snapshot(client: AdminClient, query: Fields, _: Fields) -> str:
     return f"{done['restored']:,} restored and {done['removed']:,} removed.{undo}"
 
 
-def _snapshot(query: Fields) -> str:
+def _snapshot(query: FormFields) -> str:
     return f"{os.fsdecode(query.raw('snapshot'))} of {_directory(query)}"
 
 
-def _snapshots_page(query: Fields) -> str:
+def _snapshots_page(query: FormFields) -> str:
     return url("/snapshots", volume=query.text("volume"), path=query.raw("path"))
 
 
-def _directory(query: Fields) -> str:
+def _directory(query: FormFields) -> str:
     return place_text(query.text("volume"), query.raw("path"))
 
 
-def _removed_name(query: Fields) -> str:
+def _removed_name(query: FormFields) -> str:
     """From the entry itself, so that a forged link cannot show one name and restore another."""
     return os.fsdecode(query.raw("entry").split(b"-", 2)[-1])
 
 
 class Action(NamedTuple):
     title: str  # also of its button
-    question: Callable[[Fields], str]
+    question: Callable[[FormFields], str]
     effect: str
-    run: Callable[[AdminClient, Fields, Fields], str]  # returns what was done; raises ClientError
-    back: Callable[[Fields], str]  # the page that shows its effect
+    run: Callable[[AdminClient, FormFields, FormFields], str]  # returns what was done; raises ClientError
+    back: Callable[[FormFields], str]  # the page that shows its effect
     roles: tuple[Role, ...] = ()  # to whom pages offer it, besides administrators
     inputs: tuple[tuple[str, str], ...] = ()  # names and labels
 

@@ -14,33 +14,37 @@ from keelfs.protos import changelog_pb2
 HARMLESS: Final = frozenset({"contended-directory", "recall-slow", "mount-cpu-bound", "other-version", "statistics-off", MOVE})
 
 
-class Health(NamedTuple):
+class HealthSummary(NamedTuple):
     level: str  # "ok", "unknown", "degraded" or "down"
     sentence: str
     advice: str
     further: tuple[str, ...] = ()  # problems besides the one in the sentence
 
 
-def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = None) -> Health:
+def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = None) -> HealthSummary:
     """`mirror`: the cluster's own standing as a mirror, if known."""
     verdict = judge(view)
     problems = [*verdict.problems, *filter(None, [None if mirror is None else of_mirror(mirror)])]
     if not problems and any(one.backups and one.backups.volumes and not one.backups.status.has_state for one in view.groups):
-        return Health("unknown", "The cluster works, but its leader has not confirmed a complete backup yet.", "Wait a minute.")
+        return HealthSummary(
+            "unknown", "The cluster works, but its leader has not confirmed a complete backup yet.", "Wait a minute."
+        )
     if not problems:
-        return Health(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
+        return HealthSummary(Level.OK.value, f"The cluster is healthy: {_standing(view, verdict.may_lose)}.", "Nothing to do.")
     first, advice, further = problems[0].text, sentence(problems[0].advice), tuple(map(str, problems[1:]))
     if verdict.level is Level.DOWN:
         said = f"Only {summary(view)}. {first}." if view.others else f"The cluster is down, because {first}."
-        return Health(Level.DOWN.value, said, advice, further)
+        return HealthSummary(Level.DOWN.value, said, advice, further)
     if view.others:
-        return Health(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
+        return HealthSummary(Level.DEGRADED.value, f"The cluster works, but has a problem. {sentence(first)}", advice, further)
     at_risk = not verdict.may_lose and view.together < len(view.voters)
     risk = ", and one more failure would stop it" if at_risk else ""
-    return Health(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
+    return HealthSummary(Level.DEGRADED.value, f"The cluster works, but {first}{risk}.", advice, further)
 
 
-def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False) -> Health:
+def overall(
+    servers: HealthSummary, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False
+) -> HealthSummary:
     """Healthy only if every source was read, and none has a problem.
 
     `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
@@ -51,15 +55,17 @@ def overall(servers: Health, problems: Sequence[str], unread: Mapping[str, str],
     if problems:
         count = f"are {len(problems)} problems" if len(problems) > 1 else "is 1 problem"
         more = f", and {' and '.join(unread)} could not be read" if unread else ""
-        return Health(Level.DEGRADED.value, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps))
+        return HealthSummary(
+            Level.DEGRADED.value, f"The servers work, but there {count}{more}.", problems[0], (*problems[1:], *gaps)
+        )
     if gaps:
-        return Health("unknown", "The servers work, but problems may be hidden.", gaps[0], gaps[1:])
+        return HealthSummary("unknown", "The servers work, but problems may be hidden.", gaps[0], gaps[1:])
     return servers._replace(advice="Nothing is urgent. See the hints below.") if has_hints else servers
 
 
-def silence(why: str) -> Health:
+def silence(why: str) -> HealthSummary:
     advice = "Check that the servers run, and that the dashboard can reach them."
-    return Health(Level.DOWN.value, "No node of the cluster answers.", advice, (why,))
+    return HealthSummary(Level.DOWN.value, "No node of the cluster answers.", advice, (why,))
 
 
 def sentence(text: str) -> str:

@@ -22,7 +22,7 @@ from keelfs.base.exit_codes import ExitCode
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from keelfs.dashboard.clients import Line
+    from keelfs.dashboard.clients import VisitorAccess
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -44,14 +44,14 @@ _THREADS: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Question(Generic[T_co]):
-    """`ask` gets a Line and the arguments. It runs in a thread, and raises ClientError."""
+    """`ask` gets a VisitorAccess and the arguments. It runs in a thread, and raises ClientError."""
 
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
     perishes: bool = False  # an old answer would mislead
 
 
-class Answer(NamedTuple, Generic[T]):
+class CachedAnswer(NamedTuple, Generic[T]):
     value: T
     at_s: float
     stale: str = ""  # why there is no newer one
@@ -67,7 +67,7 @@ def is_silence(error: ClientError) -> bool:
     return error.exit_code == ExitCode.UNAVAILABLE or (error.exit_code == ExitCode.DENIED and not error.errno)
 
 
-class Pace:
+class CostLimiter:
     """Spreads costs over time, after a burst."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -83,20 +83,20 @@ class Pace:
 
 @dataclass(slots=True)
 class _Kept:
-    answer: Answer[Any] | None = None
+    answer: CachedAnswer[Any] | None = None
     error: ClientError | None = None  # of the last call
     fresh_until_s: float = 0.0
     stale_from_s: float = 0.0
     call: asyncio.Task[None] | None = None
 
 
-class Answers:
+class AnswerCache:
     """For one event loop. `clock`: seconds, never running backwards."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._kept: BoundedMap[Hashable, _Kept] = BoundedMap(_KEPT_MAX)
-        self._paces = {scans: Pace(clock) for scans in (False, True)}
+        self._paces = {scans: CostLimiter(clock) for scans in (False, True)}
         self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
         self._pending: Counter[str] = Counter()
         self._threads = {scans: ThreadPoolExecutor(_THREADS, "ask") for scans in (False, True)}
@@ -105,7 +105,7 @@ class Answers:
         """After an action, so that the next page shows its effect."""
         self._kept.clear()
 
-    async def get(self, line: Line, question: Question[T], *arguments: Hashable) -> Answer[T]:
+    async def get(self, line: VisitorAccess, question: Question[T], *arguments: Hashable) -> CachedAnswer[T]:
         """Raises ClientError."""
         kept = self._entry((line, question, arguments))
         if kept.call is None and self._clock() >= kept.fresh_until_s and self._pending[line.name] < PENDING_MAX:
@@ -126,7 +126,9 @@ class Answers:
         self._kept.put(key, kept := self._kept.get(key) or _Kept())
         return kept
 
-    async def _refresh(self, kept: _Kept, line: Line, question: Question[Any], arguments: tuple[Hashable, ...]) -> None:
+    async def _refresh(
+        self, kept: _Kept, line: VisitorAccess, question: Question[Any], arguments: tuple[Hashable, ...]
+    ) -> None:
         pace, threads, fresh_s = self._paces[question.scans], self._threads[question.scans], FRESH_S
         try:
             async with self._turns[line.name, question.scans]:
@@ -144,7 +146,7 @@ class Answers:
             kept.fresh_until_s = self._clock() + FRESH_S
         else:
             found = value if isinstance(value, Gathered) else Gathered(value, {})
-            kept.answer, kept.error = Answer(found.value, self._clock(), missing=tuple(found.notes())), None
+            kept.answer, kept.error = CachedAnswer(found.value, self._clock(), missing=tuple(found.notes())), None
             kept.fresh_until_s = self._clock() + fresh_s
             kept.stale_from_s = kept.fresh_until_s + STALE_S
         finally:

@@ -30,10 +30,10 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.dashboard import actions, pages, questions, rendering
-from keelfs.dashboard.answers import Answers, is_refusal, is_silence
-from keelfs.dashboard.clients import Line
+from keelfs.dashboard.answers import AnswerCache, is_refusal, is_silence
+from keelfs.dashboard.clients import VisitorAccess
 from keelfs.dashboard.logins import Logins
-from keelfs.dashboard.visit import Fields, Visit, url
+from keelfs.dashboard.visit import FormFields, Visit, url
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     from starlette.requests import Request
 
-    from keelfs.csi.view.observer import Observer
+    from keelfs.csi.view.observer import KubernetesObserver
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Login
 
@@ -73,21 +73,21 @@ _STATUSES: Final[dict[int, HTTPStatus]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class DashboardOptions:
     https: bool = False  # browsers connect with TLS, whose certificate takes the place of `hosts`
     hosts: frozenset[str] = frozenset()  # names of this machine besides localhost; its addresses need not be listed
     allow_actions: bool = False
-    kubernetes: Observer | None = None
+    kubernetes: KubernetesObserver | None = None
 
 
 class Dashboard:
     """`app` is the ASGI application."""
 
-    def __init__(self, clients: Clients, options: Options) -> None:
+    def __init__(self, clients: Clients, options: DashboardOptions) -> None:
         self.logins: Final = Logins(clients.tls, time.time)
         self._clients = clients
         self._options = options
-        self._answers = Answers(time.monotonic)
+        self._answers = AnswerCache(time.monotonic)
         self._templates = rendering.environment()
         self._acting: set[str] = set()  # names
         self._actors = ThreadPoolExecutor(_ACTIONS_AT_ONCE, "act")
@@ -148,9 +148,9 @@ class Dashboard:
             return self._problem(request, visit, error)
 
     def _visit(self, request: Request, login: Login) -> Visit:
-        line = Line(self._clients, login.name, login.token, request.client.host if request.client is not None else "")
+        line = VisitorAccess(self._clients, login.name, login.token, request.client.host if request.client is not None else "")
         may_act = self._options.allow_actions and not login.looks_only
-        query = Fields(request.scope["query_string"])
+        query = FormFields(request.scope["query_string"])
         return Visit(login, line, self._answers, query, may_act=may_act, kubernetes=self._options.kubernetes)
 
     async def _learn_grants(self, visit: Visit) -> None:
@@ -158,7 +158,7 @@ class Dashboard:
 
     # --- pages and actions ---
 
-    async def _page(self, page: pages.Page, request: Request, visit: Visit) -> Response:
+    async def _page(self, page: pages.WebPage, request: Request, visit: Visit) -> Response:
         if page is pages.PAGES[0] and (offered := pages.menu(visit)) and page not in offered:
             return _redirect(offered[0].path)
         return self._render(
@@ -170,7 +170,7 @@ class Dashboard:
         if not visit.may_act:
             command = "token login" if self._options.allow_actions else "cluster dashboard"
             raise _forbidden(f"this is a read-only view; actions need `keelfs {command} --allow-actions`")
-        shown = {"title": action.title, "action": action, "done": "", "error": None, "typed": Fields(b"")}
+        shown = {"title": action.title, "action": action, "done": "", "error": None, "typed": FormFields(b"")}
         if request.method != "POST":
             return self._render(request, visit, "action", shown)
         shown["typed"] = form = await _signed_form(request, visit.login)
@@ -198,7 +198,7 @@ class Dashboard:
     # --- logging in and out ---
 
     async def _log_in(self, request: Request) -> Response:
-        query = Fields(request.scope["query_string"])
+        query = FormFields(request.scope["query_string"])
         wanted = query.text("next", TOKEN_BYTES_MAX)
         response = _redirect(wanted if _OWN_PAGE.fullmatch(wanted) else "/")
         try:
@@ -230,7 +230,7 @@ class Dashboard:
         return response
 
     def _login_form(self, request: Request, error: ClientError | None) -> Response:
-        shown = {"title": "Log in", "error": error, "next": Fields(request.scope["query_string"]).raw("next")}
+        shown = {"title": "Log in", "error": error, "next": FormFields(request.scope["query_string"]).raw("next")}
         return self._render(request, None, "login", shown, HTTPStatus.OK if error is None else HTTPStatus.FORBIDDEN)
 
     # --- responses ---
@@ -259,7 +259,7 @@ class Dashboard:
         return HTMLResponse(self._templates.get_template(f"{template}.html").render(frame | shown), status)
 
 
-def _page_of(request: Request) -> pages.Page | None:
+def _page_of(request: Request) -> pages.WebPage | None:
     return next((page for page in pages.PAGES if page.path == request.url.path), None)
 
 
@@ -284,7 +284,7 @@ def _is_own_origin(request: Request) -> bool:
     return request.headers.get("origin", "").partition("://")[2].lower() == request.headers["host"].lower()
 
 
-async def _form(request: Request) -> Fields:
+async def _form(request: Request) -> FormFields:
     """Raises ClientError."""
     body = b""
     with contextlib.suppress(TimeoutError, ClientDisconnect):
@@ -293,11 +293,11 @@ async def _form(request: Request) -> Fields:
                 if len(body := body + piece) > _FORM_BYTES_MAX:
                     break
             else:
-                return Fields(body)
+                return FormFields(body)
     raise ClientError("the form is too large or incomplete", exit_code=ExitCode.USAGE)
 
 
-async def _signed_form(request: Request, login: Login) -> Fields:
+async def _signed_form(request: Request, login: Login) -> FormFields:
     form = await _form(request)
     if not secrets.compare_digest(form.raw("key"), login.form_key.encode()):
         raise _forbidden("this form belongs to another login; load the page again")

@@ -21,19 +21,19 @@ _FIRST_WIDTH: Final = 16
 _GROWTH: Final = 4
 
 
-class Wanted(NamedTuple):
+class ChangeQuery(NamedTuple):
     volume: str  # "" = all
     path: bytes
     text: str  # every word must occur in the operation, a path, the identity or the client
     before: Position | None  # None = from the newest
 
 
-class Found(NamedTuple):
+class FoundChanges(NamedTuple):
     changes: list[Change]  # the newest first
     older: Position | None  # where to continue; None: the search has reached the oldest record
 
 
-def search(client: AdminClient, wanted: Wanted, clock: Callable[[], float]) -> Found:
+def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
     """Raises ClientError."""
     kept, ends_s = client.changelog_stat(wanted.volume), clock() + SEARCH_S
     before = wanted.before or Position(kept.last)
@@ -59,8 +59,8 @@ def search(client: AdminClient, wanted: Wanted, clock: Callable[[], float]) -> F
             end, width = after, width * _GROWTH if clock() < began_s + _WINDOW_S / _GROWTH else width
     changes = list(map(Change.of, found[:SHOWN_MAX]))
     if len(found) > SHOWN_MAX:
-        return Found(changes, changes[-1].position)
-    return Found(changes, Position(end + 1, 0) if end >= oldest else None)
+        return FoundChanges(changes, changes[-1].position)
+    return FoundChanges(changes, Position(end + 1, 0) if end >= oldest else None)
 
 
 def _matches(change: changelog_pb2.Change, words: list[str]) -> bool:

@@ -79,7 +79,7 @@ class Clients:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class VisitorAccess:
     """The cluster, as one visitor reaches it."""
 
     clients: Clients

@@ -47,7 +47,7 @@ def _oblong(row: Sequence[float], side: float) -> float:
     return max(max(row) / square, square / min(row))
 
 
-class Line(NamedTuple):
+class Polyline(NamedTuple):
     """A part of a series without a gap."""
 
     series: int
@@ -57,7 +57,7 @@ class Line(NamedTuple):
 
 
 class Chart(NamedTuple):
-    lines: list[Line]
+    lines: list[Polyline]
     top: int  # the value at the upper edge; the lower one is 0
     highest: float
 
@@ -74,7 +74,7 @@ def chart(
     while scale * unit <= highest:
         scale *= unit
     top = next(step * scale for step in (2, 4, 6, 10, 20, 40, 60, 100, 200, 400, 600, unit) if step * scale >= highest)
-    lines: list[Line] = []
+    lines: list[Polyline] = []
     for number, samples in enumerate(series):
         runs: list[list[tuple[float, float]]] = []
         for at, (time_s, value) in enumerate(samples):
@@ -82,5 +82,7 @@ def chart(
                 runs.append([])
             runs[-1].append((round(100 * (time_s - ends_s[0]) / max(ends_s[1] - ends_s[0], 1), 2), 100 - 100 * value / top))
         # The first point is repeated, so that a single one is drawn as a dot.
-        lines += (Line(number, " ".join(f"{x:.2f},{y:.2f}" for x, y in (run[0], *run)), run[0][0], run[-1][0]) for run in runs)
+        lines += (
+            Polyline(number, " ".join(f"{x:.2f},{y:.2f}" for x, y in (run[0], *run)), run[0][0], run[-1][0]) for run in runs
+        )
     return Chart(lines, top, highest)

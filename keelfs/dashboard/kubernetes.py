@@ -13,7 +13,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access.grant import Role
 from keelfs.csi.view.records import Limit
-from keelfs.csi.view.survey import TABLES, Finding, Row, Survey
+from keelfs.csi.view.survey import TABLES, ProblemGroup, Row, Survey
 from keelfs.dashboard import questions
 from keelfs.dashboard.visit import Visit
 from keelfs.protos import activity_pb2 as pb
@@ -21,7 +21,7 @@ from keelfs.protos import activity_pb2 as pb
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from keelfs.csi.view.observer import Observer
+    from keelfs.csi.view.observer import KubernetesObserver
 
 ROWS_SHOWN: Final = 50
 _PAGE_MAX: Final = 1_000_000
@@ -43,7 +43,7 @@ class Known:
     unread: dict[str, str] = field(default_factory=dict)
 
     @property
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[ProblemGroup]:
         return self.survey.findings("") if self.survey else []
 
     def claim(self, about: pb.Directory | pb.Hint) -> Row[Any] | None:
@@ -116,7 +116,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
     }
 
 
-async def _survey(visit: Visit, observer: Observer) -> tuple[Survey, dict[str, str]]:
+async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, dict[str, str]]:
     """With the sources that could not be read, and why."""
     unread = {"Kubernetes": observer.trouble} if observer.trouble else {}
     limits: list[pb.Limit] = []

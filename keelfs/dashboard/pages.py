@@ -227,11 +227,11 @@ async def changelog(visit: Visit) -> Shown:
 
 async def _changes(visit: Visit, volume: str) -> Shown:
     path, before = visit.path(volume), visit.query.text("before")
-    wanted = change_search.Wanted(volume, path, visit.query.text("search"), Position.parse(before) if before else None)
+    wanted = change_search.ChangeQuery(volume, path, visit.query.text("search"), Position.parse(before) if before else None)
     return {"path": path, "found": await visit.ask(questions.CHANGES, wanted)}
 
 
-class Listed(NamedTuple):
+class VolumeList(NamedTuple):
     """One page of the volumes that match the search. `is_long`: all volumes would not fit on one."""
 
     rows: Sequence[Any]
@@ -241,10 +241,10 @@ class Listed(NamedTuple):
     is_long: bool
 
 
-def _listed(visit: Visit, every: Sequence[T], name_of: Callable[[T], str]) -> Listed:
+def _listed(visit: Visit, every: Sequence[T], name_of: Callable[[T], str]) -> VolumeList:
     search, page = visit.query.text("search").lower(), min(max(visit.query.number("page"), 1), _PAGE_MAX)
     found, offset = [one for one in every if search in name_of(one).lower()], (page - 1) * VOLUMES_SHOWN
-    return Listed(found[offset : offset + VOLUMES_SHOWN], page, offset, len(found), len(every) > VOLUMES_SHOWN)
+    return VolumeList(found[offset : offset + VOLUMES_SHOWN], page, offset, len(found), len(every) > VOLUMES_SHOWN)
 
 
 async def _chosen(visit: Visit) -> Shown:
@@ -288,7 +288,7 @@ def _former_path(one: admin_pb2.RecentlyRemoved) -> bytes:
     return (_IN_TRASH.sub(unknown + b"/", one.directory) or unknown).rstrip(b"/") + b"/" + one.name
 
 
-class Page(NamedTuple):
+class WebPage(NamedTuple):
     path: str
     title: str
     gather: Callable[[Visit], Awaitable[Shown]]  # raises ClientError
@@ -299,23 +299,23 @@ class Page(NamedTuple):
 _OPERATOR, _TENANT = (Role.OPERATOR,), (Role.MOUNT,)
 
 PAGES: Final = (
-    Page("/", "Overview", overview, _OPERATOR),
-    Page("/nodes", "Nodes", nodes, _OPERATOR),
-    Page("/volumes", "Volumes", volumes, (*_OPERATOR, Role.MIRROR)),
-    Page("/volume", "Volume", volume, _OPERATOR, below="/volumes"),
-    Page("/space", "Space", space, _TENANT),
-    Page("/quotas", "Quotas", quotas, _TENANT),
-    Page("/sessions", "Sessions", sessions, _OPERATOR),
-    Page("/session", "Session", session, _OPERATOR, below="/sessions"),
-    Page("/kubernetes", "Kubernetes", kubernetes, _OPERATOR),
-    Page("/trash", "Trash", trash, ()),
-    Page("/snapshots", "Snapshots", snapshots, _TENANT),
-    Page("/backups", "Backups", backups, _OPERATOR),
-    Page("/mirrors", "Mirrors", mirrors, _OPERATOR),
-    Page("/changelog", "Changelog", changelog, _TENANT),
+    WebPage("/", "Overview", overview, _OPERATOR),
+    WebPage("/nodes", "Nodes", nodes, _OPERATOR),
+    WebPage("/volumes", "Volumes", volumes, (*_OPERATOR, Role.MIRROR)),
+    WebPage("/volume", "Volume", volume, _OPERATOR, below="/volumes"),
+    WebPage("/space", "Space", space, _TENANT),
+    WebPage("/quotas", "Quotas", quotas, _TENANT),
+    WebPage("/sessions", "Sessions", sessions, _OPERATOR),
+    WebPage("/session", "Session", session, _OPERATOR, below="/sessions"),
+    WebPage("/kubernetes", "Kubernetes", kubernetes, _OPERATOR),
+    WebPage("/trash", "Trash", trash, ()),
+    WebPage("/snapshots", "Snapshots", snapshots, _TENANT),
+    WebPage("/backups", "Backups", backups, _OPERATOR),
+    WebPage("/mirrors", "Mirrors", mirrors, _OPERATOR),
+    WebPage("/changelog", "Changelog", changelog, _TENANT),
 )
 
 
-def menu(visit: Visit) -> list[Page]:
+def menu(visit: Visit) -> list[WebPage]:
     available = (page for page in PAGES if page.gather is not kubernetes or visit.kubernetes is not None)
     return [page for page in available if not page.below and visit.has(page.roles)]

@@ -16,7 +16,7 @@ from keelfs.base.errors import ClientError
 from keelfs.core.access import grant
 from keelfs.dashboard import change_search, snapshots
 from keelfs.dashboard.answers import Question, is_refusal
-from keelfs.dashboard.clients import Line
+from keelfs.dashboard.clients import VisitorAccess
 from keelfs.protos import activity_pb2, admin_pb2, changelog_pb2
 
 T = TypeVar("T")
@@ -26,7 +26,7 @@ QUOTAS_MAX: Final = 2000
 
 
 def _of_cluster(call: Callable[Concatenate[AdminClient, ...], T], *, scans: bool = False) -> Question[T]:
-    def ask(line: Line, *arguments: object) -> T:
+    def ask(line: VisitorAccess, *arguments: object) -> T:
         with line.client() as client:
             return call(client, *arguments)
 
@@ -41,7 +41,7 @@ def _of_groups(
 ) -> Question[T]:
     """`of_one` asks a cluster with one Raft group."""
 
-    def ask(line: Line, *arguments: object) -> T | Gathered[T]:
+    def ask(line: VisitorAccess, *arguments: object) -> T | Gathered[T]:
         if groups := line.clients.find_groups(line.client):
             return of_all(Leaders(groups, line.client), *arguments)
         with line.client() as client:
@@ -50,7 +50,7 @@ def _of_groups(
     return Question(ask, scans)
 
 
-def _health(line: Line) -> cluster_view.ClusterView:
+def _health(line: VisitorAccess) -> cluster_view.ClusterView:
     refusals: list[ClientError] = []
 
     @contextlib.contextmanager
@@ -105,7 +105,7 @@ def _space(client: AdminClient, volume: str, path: bytes) -> admin_pb2.SummaryRe
     return client.summary(volume, path=path, ino=0, depth=1, entries=TILES_MAX)
 
 
-def _changes(client: AdminClient, wanted: change_search.Wanted) -> change_search.Found:
+def _changes(client: AdminClient, wanted: change_search.ChangeQuery) -> change_search.FoundChanges:
     return change_search.search(client, wanted, time.monotonic)
 
 

@@ -13,7 +13,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client import snapshot_diff
-from keelfs.client.snapshots import Snapshot, Snapshots
+from keelfs.client.snapshots import SnapshotDetails, Snapshots
 from keelfs.protos import meta_pb2 as pb
 
 T = TypeVar("T")
@@ -22,14 +22,14 @@ _COUNTS: Final = 20  # see COUNTS in keelfs/client/snapshots.py
 _DIFF_READS: Final = 200
 
 
-class Listed(NamedTuple):
-    snapshots: list[Snapshot]
+class SnapshotList(NamedTuple):
+    snapshots: list[SnapshotDetails]
     schedule: dict[str, int]
     overdue: str  # why the schedule fails
 
 
-class Directory:
-    """Implements `Requests`, and blocks. `reads`: how many it may make. Everything raises ClientError."""
+class AdminDirectory:
+    """Implements `SnapshotRequests`, and blocks. `reads`: how many it may make. Everything raises ClientError."""
 
     def __init__(self, client: AdminClient, volume: str, path: bytes, reads: int = sys.maxsize) -> None:
         self._client, self._volume, self._path, self._reads = client, volume, path, reads
@@ -63,11 +63,11 @@ class Directory:
         )
 
 
-def listed(client: AdminClient, volume: str, path: bytes) -> Listed:
-    directory = Directory(client, volume, path)
-    return Listed(directory.run(lambda at: at.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue)
+def listed(client: AdminClient, volume: str, path: bytes) -> SnapshotList:
+    directory = AdminDirectory(client, volume, path)
+    return SnapshotList(directory.run(lambda at: at.all(_COUNTS)), directory.run(Snapshots.schedule), directory.overdue)
 
 
-def compared(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.Change]:
+def compared(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.DiffEntry]:
     """An empty `new` stands for now."""
-    return Directory(client, volume, path, _DIFF_READS).run(lambda at: snapshot_diff.diff(at, old, new or None))
+    return AdminDirectory(client, volume, path, _DIFF_READS).run(lambda at: snapshot_diff.diff(at, old, new or None))

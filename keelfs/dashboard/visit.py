@@ -14,9 +14,9 @@ from keelfs.dashboard import questions
 if TYPE_CHECKING:
     from collections.abc import Collection, Hashable
 
-    from keelfs.csi.view.observer import Observer
-    from keelfs.dashboard.answers import Answer, Answers, Question
-    from keelfs.dashboard.clients import Line
+    from keelfs.csi.view.observer import KubernetesObserver
+    from keelfs.dashboard.answers import AnswerCache, CachedAnswer, Question
+    from keelfs.dashboard.clients import VisitorAccess
     from keelfs.dashboard.logins import Login
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ def url(where: str, /, **parameters: object) -> str:
     return f"{where}?{query}" if query else where
 
 
-class Fields:
+class FormFields:
     """The fields of a query or a form. Every value is cut to a bounded size."""
 
     def __init__(self, encoded: bytes) -> None:
@@ -60,14 +60,21 @@ class Visit:
     """`may_act`: the dashboard and the login both allow actions. `kubernetes`: None without access to it."""
 
     def __init__(
-        self, login: Login, line: Line, answers: Answers, query: Fields, *, may_act: bool, kubernetes: Observer | None = None
+        self,
+        login: Login,
+        line: VisitorAccess,
+        answers: AnswerCache,
+        query: FormFields,
+        *,
+        may_act: bool,
+        kubernetes: KubernetesObserver | None = None,
     ) -> None:
         self.kubernetes: Final = kubernetes
         self.login: Final = login
         self.line: Final = line
         self.query: Final = query
         self.may_act: Final = may_act
-        self.used: Final[list[Answer[Any]]] = []
+        self.used: Final[list[CachedAnswer[Any]]] = []
         self._answers = answers
 
     async def ask(self, question: Question[T], *arguments: Hashable) -> T:

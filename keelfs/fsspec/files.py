@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
+class UnnamedFile:
     """A file without a name, which no other program sees. If its process dies, the servers delete it."""
 
     file: AsyncFile
@@ -48,7 +48,7 @@ class Draft:
         self.file.close_later()
 
 
-class Reader(io.BufferedReader):
+class KeelReader(io.BufferedReader):
     """It has none of fsspec's caches: the client reads ahead and caches by itself. `size`: when it was opened."""
 
     raw: RawFile
@@ -67,12 +67,12 @@ class Reader(io.BufferedReader):
         position = self.tell()
         return buffer[: self.seek(position + self.raw.preadinto(buffer, position)) - position]
 
-    def __reduce_ex__(self, protocol: object) -> tuple[Callable[..., Reader], tuple[Any, ...]]:
+    def __reduce_ex__(self, protocol: object) -> tuple[Callable[..., KeelReader], tuple[Any, ...]]:
         return _reopen, (self.fs, self.path, self.tell())
 
 
-def _reopen(fs: AbstractFileSystem, path: str, position: int) -> Reader:
-    file: Reader = fs.open(path)
+def _reopen(fs: AbstractFileSystem, path: str, position: int) -> KeelReader:
+    file: KeelReader = fs.open(path)
     file.seek(position)
     return file
 
@@ -80,7 +80,7 @@ def _reopen(fs: AbstractFileSystem, path: str, position: int) -> Reader:
 class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no types
     """For `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
 
-    def __init__(self, reader: Reader, block_size: int | None, size: int | None) -> None:
+    def __init__(self, reader: KeelReader, block_size: int | None, size: int | None) -> None:
         """`size`: that of the local file, if there is one."""
         self._reader = reader
         super().__init__(
@@ -113,7 +113,7 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
         super().close()
         self._reader.close()
 
-    def __reduce__(self) -> tuple[Callable[..., Reader], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Callable[..., KeelReader], tuple[Any, ...]]:
         return _reopen, (self.fs, self.path, self.tell())
 
 
@@ -129,7 +129,7 @@ class _RawDraft(RawFile):
 class DeferredWriter(io.BufferedWriter):
     """A file of a transaction."""
 
-    def __init__(self, draft: Draft) -> None:
+    def __init__(self, draft: UnnamedFile) -> None:
         super().__init__(_RawDraft(draft.file, "wb"), BUFFER_BYTES)
         self._draft = draft
 

@@ -29,7 +29,7 @@ from keelfs.api.parallel import for_each
 from keelfs.api.runner import runner
 from keelfs.client.volume_url import SCHEME
 from keelfs.fsspec import patterns
-from keelfs.fsspec.files import BlockReader, DeferredWriter, Draft, Reader
+from keelfs.fsspec.files import BlockReader, DeferredWriter, KeelReader, UnnamedFile
 from keelfs.fsspec.volumes import volumes_for, with_urls
 
 if TYPE_CHECKING:
@@ -197,8 +197,8 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     # patterns
 
     @property
-    def _names(self) -> patterns.Names:
-        return patterns.Names(self._lexists, self._isdir, self._find, self._strip_protocol)
+    def _names(self) -> patterns.GlobSource:
+        return patterns.GlobSource(self._lexists, self._isdir, self._find, self._strip_protocol)
 
     async def _is_pattern(self, path: str) -> bool:
         return bool((await patterns.split(self._names, self._strip_protocol(path)))[1])
@@ -296,13 +296,13 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         vars(file).update(fs=self, path=path)
         return file
 
-    async def _open_reader(self, path: str) -> Reader:
+    async def _open_reader(self, path: str) -> KeelReader:
         file = await self.open_async(path)
-        return Reader(file, self, path, (await file.stat()).st_size)
+        return KeelReader(file, self, path, (await file.stat()).st_size)
 
     # writing whole files
 
-    async def _draft(self, path: str, *, replace: bool) -> Draft:
+    async def _draft(self, path: str, *, replace: bool) -> UnnamedFile:
         async with self._at(path, changes=True) as (volume, inner):
             permissions = 0o666
             with contextlib.suppress(FileNotFoundError):
@@ -316,7 +316,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                 directory = posixpath.dirname(directory)
             file = await volume.open_unnamed(directory, permissions=permissions)
         file.name = self.unstrip_protocol(path)
-        return Draft(file, volume, inner, replace)
+        return UnnamedFile(file, volume, inner, replace)
 
     def _running(self) -> Transaction | None:
         return self.transaction if self._intrans else None

@@ -19,7 +19,7 @@ from fsspec.implementations.local import LocalFileSystem, make_path_posix
 from fsspec.utils import glob_translate, other_paths, stringify_path
 
 
-class Names(NamedTuple):
+class GlobSource(NamedTuple):
     """A file system, as far as patterns need it. `find` is fsspec's. `plain` turns a program's paths into those used here."""
 
     lexists: Callable[[str], Awaitable[bool]]
@@ -32,7 +32,7 @@ def _local_path(path: Any) -> Any:
     return list(map(_local_path, path)) if isinstance(path, list) else posixpath.normpath(make_path_posix(path))
 
 
-LOCAL: Final = Names(
+LOCAL: Final = GlobSource(
     lambda path: asyncio.to_thread(os.path.lexists, path),
     lambda path: asyncio.to_thread(os.path.isdir, path),
     partial(asyncio.to_thread, LocalFileSystem().find),
@@ -40,7 +40,7 @@ LOCAL: Final = Names(
 )
 
 
-async def split(names: Names, path: str) -> tuple[str, str]:
+async def split(names: GlobSource, path: str) -> tuple[str, str]:
     """The literal beginning of a path, and the pattern below it; "" if there is none."""
     parts = path.split("/")
     for at, part in enumerate(parts):
@@ -51,7 +51,7 @@ async def split(names: Names, path: str) -> tuple[str, str]:
 
 
 async def matches(
-    names: Names, top: str, pattern: str, maxdepth: int | None, *, withdirs: bool = True, **options: Any
+    names: GlobSource, top: str, pattern: str, maxdepth: int | None, *, withdirs: bool = True, **options: Any
 ) -> dict[str, Any]:
     """The paths below `top` that match, with their details. `maxdepth` limits `**`. A trailing slash selects directories."""
     before, stars, _ = pattern.partition("**")
@@ -62,7 +62,7 @@ async def matches(
     return {path: info for path, info in sorted(found.items()) if wanted.match(path + slash * (info["type"] == "directory"))}
 
 
-async def expand(names: Names, paths: list[str], recursive: bool, maxdepth: int | None) -> list[str]:
+async def expand(names: GlobSource, paths: list[str], recursive: bool, maxdepth: int | None) -> list[str]:
     """Raises FileNotFoundError if there is nothing."""
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
@@ -84,7 +84,7 @@ async def expand(names: Names, paths: list[str], recursive: bool, maxdepth: int 
 
 
 async def pairs(
-    origin: Names, source: Any, place: Names, target: Any, recursive: bool, maxdepth: int | None
+    origin: GlobSource, source: Any, place: GlobSource, target: Any, recursive: bool, maxdepth: int | None
 ) -> tuple[Any, Any]:
     """The arguments for fsspec's copy, get or put. If the source may be a pattern: two lists, which it takes literally."""
     is_one = isinstance(source, (str, os.PathLike))

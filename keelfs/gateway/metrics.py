@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 from keelfs.metrics.process import BUILD, PROCESS
 
 if TYPE_CHECKING:
@@ -56,4 +56,4 @@ _ROWS: Final[tuple[Metric[Gateway], ...]] = (
         lambda it: None if it.log is None else it.log.dropped_lines,
     ),
 )
-GATEWAY: Final[Sequence[Group[Gateway, Any]]] = (Group(lambda gateway: gateway, _ROWS), PROCESS)
+GATEWAY: Final[Sequence[MetricGroup[Gateway, Any]]] = (MetricGroup(lambda gateway: gateway, _ROWS), PROCESS)

@@ -37,7 +37,7 @@ Parts = tuple[tuple[int, int], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class ObjectRecord:
     etag: str  # without quotes
     headers: dict[str, str] = field(default_factory=dict)
     upload: str = ""  # the multipart upload that made the file
@@ -72,21 +72,21 @@ def derived_etag(attr: Attr) -> str:
     return hashlib.sha256(marks.encode()).hexdigest()[:32] + "-1"
 
 
-def decode(value: bytes, attr: Attr) -> Record:
+def decode(value: bytes, attr: Attr) -> ObjectRecord:
     """Accepts any value: the file's owner can set the attribute through a mount."""
     try:
         fields = json.loads(value or b"0")
         headers = {name: text for name, text in fields["headers"].items() if _NAME.fullmatch(name) and is_value(text)}
         if fields["version"] == data_version_of(attr) and _ETAG.fullmatch(fields["etag"]):
-            return Record(
+            return ObjectRecord(
                 fields["etag"], headers, str(fields["upload"]), _checked_parts(fields.get("parts", ()), attr.fields.size)
             )
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         headers = {}
-    return Record(derived_etag(attr), {name: text for name, text in headers.items() if not name.startswith(CHECKSUM)})
+    return ObjectRecord(derived_etag(attr), {name: text for name, text in headers.items() if not name.startswith(CHECKSUM)})
 
 
-async def record_of(tree: Tree, attr: Attr) -> Record:
+async def record_of(tree: Tree, attr: Attr) -> ObjectRecord:
     return decode(await tree.attribute(attr, ATTRIBUTE), attr)
 
 

@@ -15,7 +15,7 @@ from keelfs.api.options import config_of
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.config.settings import settings
 from keelfs.gateway import serving
@@ -53,7 +53,7 @@ class GatewayConfig:
     exporter: Callable[[Gateway], contextlib.AbstractAsyncContextManager[object]] | None = None  # serves its metrics
 
 
-def _access(key: AccessKey, own: Config) -> Access:
+def _access(key: AccessKey, own: Config) -> ConnectionSecurity:
     """The gateway's own certificate or token serves only a key that has neither."""
     if not (key.tls_cert or key.token_file):
         return own.access
@@ -62,8 +62,8 @@ def _access(key: AccessKey, own: Config) -> Access:
         why = f"the access key {key.name} has an identity, but only a cluster with TLS enforces grants; give --tls-ca"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     if key.token_file:
-        return Access(ClientTlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
-    return Access(ClientTlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
+        return ConnectionSecurity(ClientTlsFiles(files.ca).context(), token=TokenSource.of_file(Path(key.token_file)))
+    return ConnectionSecurity(ClientTlsFiles(files.ca, Path(key.tls_cert), Path(key.tls_key)).context())
 
 
 async def _connect(own: Config, key: AccessKey, stack: contextlib.AsyncExitStack) -> Tree:

@@ -41,7 +41,7 @@ class Expiring(Protocol):
 State = TypeVar("State", bound=Expiring)
 
 
-class Tenant(Generic[State]):
+class KeyTenant(Generic[State]):
     """`State`: what a protocol keeps for one key."""
 
     def __init__(self, key: AccessKey, connect: Connect, state_of: Callable[[Tree], State]) -> None:
@@ -110,16 +110,16 @@ class Tenants(Generic[State]):
     def __init__(self, path: Path, connect: Connect, state_of: Callable[[Tree], State]) -> None:
         """Raises ClientError if the file cannot be used."""
         self._path, self._connect, self._state_of = path, connect, state_of
-        self._tenants: dict[str, Tenant[State]] = {}
+        self._tenants: dict[str, KeyTenant[State]] = {}
         self._closing = BackgroundTasks()
         self._complaint = ""
         self._last_read = read_keys(path)
         self._follow(self._last_read)
 
-    def get(self, name: str) -> Tenant[State] | None:
+    def get(self, name: str) -> KeyTenant[State] | None:
         return self._tenants.get(name)
 
-    def all(self) -> list[Tenant[State]]:
+    def all(self) -> list[KeyTenant[State]]:
         return list(self._tenants.values())
 
     async def start(self) -> None:
@@ -143,7 +143,7 @@ class Tenants(Generic[State]):
                 self._complaint = str(error)
             for key in [tenant.key for tenant in self._tenants.values() if tenant.tick(clock())]:
                 self._remove(key.name)
-                self._tenants[key.name] = Tenant(key, self._connect, self._state_of)
+                self._tenants[key.name] = KeyTenant(key, self._connect, self._state_of)
 
     async def _read_again(self) -> None:
         """A change counts when it has been read twice. A file that is being written can be valid, but lack keys or the lines
@@ -160,7 +160,7 @@ class Tenants(Generic[State]):
             else:
                 self._remove(name)
         for name in keys.keys() - self._tenants.keys():
-            self._tenants[name] = Tenant(keys[name], self._connect, self._state_of)
+            self._tenants[name] = KeyTenant(keys[name], self._connect, self._state_of)
 
     def _remove(self, name: str) -> None:
         self._closing.start(self._tenants.pop(name).close())

@@ -19,7 +19,7 @@ _NOTES: Final = "notes"
 
 
 @dataclass(slots=True)
-class Notes:
+class RequestNotes:
     """What a protocol finds out about a request."""
 
     operation: str = "other"  # becomes a label, so it is one of a few fixed names
@@ -33,7 +33,7 @@ class Exchange:
     """One request and its answer. Bytes are those of the bodies."""
 
     scope: Scope
-    notes: Notes
+    notes: RequestNotes
     status: int = 0  # 0: the answer has not begun
     received_bytes: int = 0
     sent_bytes: int = 0
@@ -41,8 +41,8 @@ class Exchange:
     seconds: float = 0.0
 
 
-def notes_of(scope: Scope) -> Notes:
-    notes: Notes = scope.setdefault(_NOTES, Notes())
+def notes_of(scope: Scope) -> RequestNotes:
+    notes: RequestNotes = scope.setdefault(_NOTES, RequestNotes())
     return notes
 
 

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from keelfs.api.entries import NameOrder, place
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.parallel import for_each
-from keelfs.api.paths import Paths, is_directory
+from keelfs.api.paths import PathResolver, is_directory
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
@@ -62,7 +62,7 @@ def is_name(name: bytes) -> bool:
     return name.isascii() or name.decode(errors="ignore").encode() == name
 
 
-class File(FileHandle):
+class GatewayFile(FileHandle):
     """A file that requests read or append to. `attr` is from the open or the last `sync`. `size` includes appended bytes."""
 
     def __init__(self, files: Junctions, caller: Caller, attr: Attr, fh: int) -> None:
@@ -94,7 +94,7 @@ class File(FileHandle):
         await self.write(self.size, data)
         self.size += len(data)
 
-    async def append_from(self, source: File, start: int, stop: int) -> None:
+    async def append_from(self, source: GatewayFile, start: int, stop: int) -> None:
         """Share the blocks of a range. Only if the servers refuse that, copy the bytes."""
         try:
             if await self.share(self.size, source, start, stop - start, self._caller) < stop - start:
@@ -121,7 +121,7 @@ class Tree:
     def __init__(self, client: Client) -> None:
         self._client, self._meta, self._files = client, client.meta, client.files
         self._terms = client.meta.terms
-        self._paths = Paths(client)
+        self._paths = PathResolver(client)
         self._name_locks: weakref.WeakValueDictionary[tuple[int, bytes], asyncio.Lock] = weakref.WeakValueDictionary()
 
     @property
@@ -143,7 +143,7 @@ class Tree:
         """Each request begins with this."""
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
-            self._terms, self._paths = self._meta.terms, Paths(self._client)
+            self._terms, self._paths = self._meta.terms, PathResolver(self._client)
         found: Attr | None = await result_of(self._files.attributes.getattr(self._meta.root, None))
         for name in names:
             if found is None or not is_directory(found):
@@ -204,16 +204,16 @@ class Tree:
             if found is not None and self._meta.time.now_ns() / 1e9 - found.fields.ctime_s > STAGED_S:
                 await self._files.names.unlink(directory.ino, name, self._caller)
 
-    async def open(self, attr: Attr) -> File:
+    async def open(self, attr: Attr) -> GatewayFile:
         await self._paths.require(attr, os.R_OK)
         fh = (await self._files.io.open(attr.ino, os.O_RDONLY, self._caller)).fh
         try:
-            return File(self._files, self._caller, await result_of(self._files.attributes.getattr(attr.ino, fh)), fh)
+            return GatewayFile(self._files, self._caller, await result_of(self._files.attributes.getattr(attr.ino, fh)), fh)
         except BaseException:
             self._files.locks.release(attr.ino, fh)
             raise
 
-    async def open_path(self, names: Names) -> File | None:
+    async def open_path(self, names: Names) -> GatewayFile | None:
         """None unless it is a file. Looks again if the file is replaced meanwhile."""
         attempts = Attempts()
         while True:
@@ -251,12 +251,12 @@ class Tree:
         flags = 0 if replace else RENAME_NOREPLACE
         await self._files.names.rename(parent.ino, _valid(name), parent2.ino, name2, flags, self._caller)
 
-    async def unnamed(self, directory: Attr) -> File:
+    async def unnamed(self, directory: Attr) -> GatewayFile:
         """A new file, with the group and the ACL that this directory gives it."""
         attr, opened = await self._files.io.tmpfile(directory.ino, stat.S_IFREG | 0o666, _UMASK, os.O_RDWR, self._caller)
-        return File(self._files, self._caller, attr, opened.fh)
+        return GatewayFile(self._files, self._caller, attr, opened.fh)
 
-    async def publish(self, file: File, parent: Attr, name: bytes, condition: Condition) -> None:
+    async def publish(self, file: GatewayFile, parent: Attr, name: bytes, condition: Condition) -> None:
         """Give a synced file its name in one step. EISDIR if something other than a file has the name."""
         attempts = Attempts()
         while True:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from keelfs.metrics import leader, node, reports
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 from keelfs.metrics.process import BUILD, PROCESS
 
 if TYPE_CHECKING:
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
     from keelfs.metaserver.server import Server
     from keelfs.protos.report_pb2 import MountReport
 
-SERVER: Final[Sequence[Group[Server, Any]]] = (
+SERVER: Final[Sequence[MetricGroup[Server, Any]]] = (
     *(node.NODE, node.DISK, PROCESS),
     *(leader.LEADER, leader.VOLUMES, leader.REHEARSALS, leader.MOUNTS, leader.CATALOG, leader.MIRROR),
 )
 
 
-class Mount(NamedTuple):
+class MountSources(NamedTuple):
     meta: MetaClient
     statistics: Statistics | None
 
 
-_SESSION: Final[Group[Mount, MetaClient]] = Group(
+_SESSION: Final[MetricGroup[MountSources, MetaClient]] = MetricGroup(
     lambda mount: mount.meta,
     (
         BUILD,
@@ -35,7 +35,7 @@ _SESSION: Final[Group[Mount, MetaClient]] = Group(
         Metric(node.EXPIRY, "gauge", node.EXPIRY_MEANING, lambda it: it.attachment.certificate_expires_s or None),
     ),
 )
-_REPORT: Final[Group[Mount, MountReport]] = Group(
+_REPORT: Final[MetricGroup[MountSources, MountReport]] = MetricGroup(
     lambda mount: None if mount.statistics is None else mount.statistics.report(), reports.OF_MOUNT
 )
-MOUNT: Final[Sequence[Group[Mount, Any]]] = (_SESSION, _REPORT, PROCESS)
+MOUNT: Final[Sequence[MetricGroup[MountSources, Any]]] = (_SESSION, _REPORT, PROCESS)

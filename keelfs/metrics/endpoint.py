@@ -19,7 +19,7 @@ from keelfs.base.log import get_logger
 from keelfs.metaserver.config import ServerError, split_address
 from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
 from keelfs.metrics import exposition
-from keelfs.metrics.metric import Group, Source
+from keelfs.metrics.metric import MetricGroup, Source
 
 _log = get_logger(__name__)
 
@@ -36,7 +36,7 @@ _ANSWER: Final = (
 
 @contextlib.asynccontextmanager
 async def serving(
-    address: str, metrics: Sequence[Group[Source, Any]], source: Source, is_ready: Callable[[], bool] = lambda: True
+    address: str, metrics: Sequence[MetricGroup[Source, Any]], source: Source, is_ready: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[int]:
     """Serve the metrics of `source`, and yield the port. Raises ServerError."""
     one_at_a_time, next_s, text, text_s = asyncio.Lock(), 0.0, b"", -math.inf
@@ -73,7 +73,7 @@ async def serving(
 
 
 @contextlib.asynccontextmanager
-async def serving_in_client(address: str, metrics: Sequence[Group[Source, Any]], source: Source) -> AsyncIterator[None]:
+async def serving_in_client(address: str, metrics: Sequence[MetricGroup[Source, Any]], source: Source) -> AsyncIterator[None]:
     """The same for any other process, which is ready while it serves. Without an address, nothing. Raises ClientError."""
     try:
         async with serving(address, metrics, source) if address else contextlib.nullcontext():

@@ -26,7 +26,7 @@ from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.mirror import site_loss
 from keelfs.metrics import reports
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -74,7 +74,7 @@ def _recalls(it: _Leader) -> int | None:
     return it.resources.totals.earlier_recalls + it.state.leases.recalled if not it.state.has_ended else None
 
 
-LEADER: Final[Group[Server, _Leader]] = Group(
+LEADER: Final[MetricGroup[Server, _Leader]] = MetricGroup(
     _leader,
     (
         Metric(
@@ -150,7 +150,7 @@ async def _mounts(server: Server) -> Mapping[str, report_pb2.MountReport] | None
 
 
 #: After LEADER, which brings the labels up to date.
-MOUNTS: Final[Group[Server, Mapping[str, report_pb2.MountReport]]] = Group(_mounts, reports.OF_MOUNTS)
+MOUNTS: Final[MetricGroup[Server, Mapping[str, report_pb2.MountReport]]] = MetricGroup(_mounts, reports.OF_MOUNTS)
 
 
 # --- volumes ---
@@ -243,7 +243,7 @@ def _of_volume(
     return Metric(name, "gauge", meaning, lambda it: {key: merge(one) for key, one in it[figure].items()}, ("volume", *labels))
 
 
-VOLUMES: Final[Group[Server, _Figures]] = Group(
+VOLUMES: Final[MetricGroup[Server, _Figures]] = MetricGroup(
     _volumes,
     (
         _of_volume("keelfs_volume_used_bytes", "Bytes in a volume, without its trash.", "bytes", sum),
@@ -298,7 +298,7 @@ def _rehearsals(server: Server) -> _Rehearsals | None:
     return _Rehearsals(age_s, bool(backups.rehearsal_error))
 
 
-REHEARSALS: Final[Group[Server, _Rehearsals]] = Group(
+REHEARSALS: Final[MetricGroup[Server, _Rehearsals]] = MetricGroup(
     _rehearsals,
     (
         Metric(
@@ -322,7 +322,7 @@ def _catalog(server: Server) -> Catalog | None:
     return state.catalog if state is not None and referrals.has_groups(server.resources) else None
 
 
-CATALOG: Final[Group[Server, Catalog]] = Group(
+CATALOG: Final[MetricGroup[Server, Catalog]] = MetricGroup(
     _catalog,
     (
         Metric(
@@ -355,7 +355,7 @@ def _mirror(server: Server) -> _Mirror | None:
     return _Mirror(lag_s, bool(at.halted) or follower.source_report.needs_copy, state.mirroring.copying.status(at), is_whole)
 
 
-MIRROR: Final[Group[Server, _Mirror]] = Group(
+MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(
     _mirror,
     (
         Metric(

@@ -38,7 +38,7 @@ class Metric(Generic[Facts]):
 
 
 @dataclass(frozen=True, slots=True)
-class Group(Generic[Source, Facts]):
+class MetricGroup(Generic[Source, Facts]):
     """Metrics that read the same facts. `look` collects these once for each scrape; if it returns None, the metrics are absent.
     The event loop continues between two metrics."""
 

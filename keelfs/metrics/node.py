@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs import __version__
 from keelfs.core.cluster import succession
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 
 if TYPE_CHECKING:
     from keelfs.metaserver.server import Server
@@ -44,7 +44,7 @@ def _disk(server: Server) -> os.statvfs_result | None:
     return None
 
 
-NODE: Final[Group[Server, Server]] = Group(
+NODE: Final[MetricGroup[Server, Server]] = MetricGroup(
     lambda server: server,
     (
         Metric(
@@ -104,7 +104,7 @@ NODE: Final[Group[Server, Server]] = Group(
     ),
 )
 
-DISK: Final[Group[Server, os.statvfs_result]] = Group(
+DISK: Final[MetricGroup[Server, os.statvfs_result]] = MetricGroup(
     _disk,
     (
         Metric(

@@ -7,7 +7,7 @@ from typing import Any, Final
 from prometheus_client import ProcessCollector
 
 from keelfs import __version__
-from keelfs.metrics.metric import Group, Kind, Metric
+from keelfs.metrics.metric import Kind, Metric, MetricGroup
 
 BUILD: Final[Metric[Any]] = Metric(
     "keelfs_build_info", "gauge", "Always 1. The label gives the version.", lambda _: {__version__: 1}, ("version",)
@@ -31,6 +31,6 @@ def _metric(name: str, kind: Kind, meaning: str) -> Metric[dict[str, float]]:
     return Metric(name, kind, meaning, lambda found: found.get(name))
 
 
-PROCESS: Final[Group[Any, dict[str, float]]] = Group(_look, [_metric(*row) for row in _ROWS])
+PROCESS: Final[MetricGroup[Any, dict[str, float]]] = MetricGroup(_look, [_metric(*row) for row in _ROWS])
 #: For a process that has nothing else to tell.
-BASIC: Final[tuple[Group[Any, Any], ...]] = (Group(lambda _: True, (BUILD,)), PROCESS)
+BASIC: Final[tuple[MetricGroup[Any, Any], ...]] = (MetricGroup(lambda _: True, (BUILD,)), PROCESS)

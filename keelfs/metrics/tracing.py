@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace import ReadableSpan
     from opentelemetry.trace import Tracer
 
-    from keelfs.client.statistics.operation_log import Batch, Operation
+    from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
     from keelfs.client.statistics.reports import Statistics
 
 TRACES_PER_S: Final = 10
@@ -96,7 +96,7 @@ class Spans:
         self._clock = clock
         self._second = self._made = 0
 
-    async def take(self, batch: Batch) -> None:
+    async def take(self, batch: OperationBatch) -> None:
         """If there are too many, the slowest ones are traced."""
         if (second := int(self._clock())) != self._second:
             self._second, self._made = second, 0
@@ -105,7 +105,7 @@ class Spans:
             self._made += 1
             self._trace(one)
 
-    def _trace(self, one: Operation) -> None:
+    def _trace(self, one: LoggedOperation) -> None:
         facts: dict[str, str | int | None] = {
             "file.path": plain(one.path),
             "process.pid": one.pid or None,

@@ -15,7 +15,7 @@ from keelfs.objects.block import BlockCorrupt, BlockId, Trailer
 from keelfs.objects.compression import Compression
 
 
-class Segments(NamedTuple):
+class VerifiedSegments(NamedTuple):
     """A verified run of an object's segments."""
 
     payload: memoryview
@@ -77,7 +77,7 @@ class Codec:
         first: int,
         count: int,
         trailer: Trailer | None = None,
-    ) -> Segments | None:
+    ) -> VerifiedSegments | None:
         """Read and verify `count` segments from number `first` on, and the trailer unless it is known. `get` takes an offset
         and a length, like ObjectStore.get. Returns None if `get` does."""
         if trailer is None:
@@ -86,7 +86,7 @@ class Codec:
                 return None
             trailer = self.parse_trailer(tail, block_id)
         data = get(*block.segment_range(trailer, first, count))
-        return None if data is None else Segments(block.verify(trailer, first, count, data), data, trailer)
+        return None if data is None else VerifiedSegments(block.verify(trailer, first, count, data), data, trailer)
 
     def encode_inline(self, payload: bytes) -> bytes:
         """What a commit may carry into the metadata."""

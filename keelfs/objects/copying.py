@@ -12,7 +12,7 @@ from keelfs.objects.object_store import ObjectMissing, ObjectStore
 from keelfs.objects.tiered_store import holds
 
 
-class Outcome(enum.Enum):
+class CopyOutcome(enum.Enum):
     COPIED = "copied"
     THERE = "there"  # the target already had it
     MISSING = "missing"  # the source does not have it any more
@@ -21,22 +21,22 @@ class Outcome(enum.Enum):
 
 def copy_block(
     source: ObjectStore, target: ObjectStore, key: str, wanted: BlockId, pace: Pace, *, deep: bool = False
-) -> Outcome:
+) -> CopyOutcome:
     """Copy a block's object unless `target` has it. `deep`: verify an existing copy by reading it. Raises ObjectStoreError."""
     if holds(target, key, wanted.size) and (not deep or _is_whole(target, key, wanted, pace)):
-        return Outcome.THERE
+        return CopyOutcome.THERE
     pace.take(wanted.size)
     for _ in range(2):  # the damage may have happened in transit
         try:
             data = source.get(key)
             reference.check(data, wanted)
         except ObjectMissing:
-            return Outcome.MISSING
+            return CopyOutcome.MISSING
         except block.BlockCorrupt:
             continue
         target.put(key, (data,))
-        return Outcome.COPIED
-    return Outcome.DAMAGED
+        return CopyOutcome.COPIED
+    return CopyOutcome.DAMAGED
 
 
 def _is_whole(store: ObjectStore, key: str, wanted: BlockId, pace: Pace) -> bool:

@@ -30,7 +30,7 @@ _PAGE_BITS: Final = 16
 _BATCH: Final = 1000
 
 
-class Kind(enum.StrEnum):
+class ObjectKind(enum.StrEnum):
     """The classification of an object, by its name, its age and the metadata."""
 
     LIVE = "live"  # used by a file, or maybe by a file of a volume that was loaded from a dump (sharing.py)
@@ -104,19 +104,19 @@ class Needed(NamedTuple):
             kept_below=kept_below,
         )
 
-    def kind(self, slice_id: int) -> Kind:
+    def kind(self, slice_id: int) -> ObjectKind:
         slice_id |= self.origin << ORIGIN_SHIFT
         if slice_id in self.used or is_kept(slice_id, self.kept_below):
-            return Kind.LIVE
+            return ObjectKind.LIVE
         if slice_id in self.pending_deletions:
-            return Kind.QUEUED
+            return ObjectKind.QUEUED
         at = bisect_left(self.allocated, slice_id, key=itemgetter(1))
         if at < len(self.allocated) and self.allocated[at][0] <= slice_id:
-            return Kind.WRITING
-        return Kind.LEAKED if self.origin or 0 < slice_id < self.next_slice else Kind.UNKNOWN
+            return ObjectKind.WRITING
+        return ObjectKind.LEAKED if self.origin or 0 < slice_id < self.next_slice else ObjectKind.UNKNOWN
 
 
-class Count(NamedTuple):
+class ObjectCount(NamedTuple):
     objects: int = 0
     bytes: int = 0
 
@@ -131,18 +131,18 @@ class Leaked(Protocol):
     def __len__(self) -> int: ...
 
 
-class Finding(NamedTuple):
+class GarbageReport(NamedTuple):
     """The objects in the store by kind, the leaked ones, and the names of some unknown ones."""
 
-    counts: dict[Kind, Count]
+    counts: dict[ObjectKind, ObjectCount]
     leaked: Leaked
     unknown: list[str]
 
 
-def joined(findings: Sequence[Finding]) -> Finding:
+def joined(findings: Sequence[GarbageReport]) -> GarbageReport:
     """The counts and unknown names of several prefixes."""
-    counts = {kind: Count(*map(sum, zip(*[one.counts[kind] for one in findings], strict=True))) for kind in Kind}
-    return Finding(counts, [], [name for one in findings for name in one.unknown][:UNKNOWN_SHOWN])
+    counts = {kind: ObjectCount(*map(sum, zip(*[one.counts[kind] for one in findings], strict=True))) for kind in ObjectKind}
+    return GarbageReport(counts, [], [name for one in findings for name in one.unknown][:UNKNOWN_SHOWN])
 
 
 class Keys(NamedTuple):
@@ -177,7 +177,7 @@ def slice_of(volume: str, key: str) -> int | None:
 
 def find(
     store: ObjectStore, volume: str, metadata: Metadata, older_than_s: float, now_s: Callable[[], float] = time.time
-) -> Finding:
+) -> GarbageReport:
     """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
     needed = metadata()
     return added_up(survey(store, volume, needed, now_s() - older_than_s, Keys()), [])
@@ -193,33 +193,33 @@ def divided(volume: str, needed: Needed, parts: int) -> list[Keys]:
 
 def survey(store: ObjectStore, volume: str, needed: Needed, before_s: float, part: Keys) -> Iterator[Tally]:
     """Classify the objects in a range. Those that were written after `before_s` are young. Raises ObjectStoreError."""
-    objects, sizes = dict.fromkeys(Kind, 0), dict.fromkeys(Kind, 0)
+    objects, sizes = dict.fromkeys(ObjectKind, 0), dict.fromkeys(ObjectKind, 0)
     shown = 0
     for info, kind in _judged(store, volume, needed, part):
-        if kind is Kind.LEAKED and info.modified_s > before_s:
-            kind = Kind.YOUNG
-        if kind is Kind.LEAKED or (kind is Kind.UNKNOWN and (shown := shown + 1) <= UNKNOWN_SHOWN):
+        if kind is ObjectKind.LEAKED and info.modified_s > before_s:
+            kind = ObjectKind.YOUNG
+        if kind is ObjectKind.LEAKED or (kind is ObjectKind.UNKNOWN and (shown := shown + 1) <= UNKNOWN_SHOWN):
             yield kind.value, 1, info.size, info.key, info.modified_s
         else:
             objects[kind] += 1
             sizes[kind] += info.size
-    yield from [(kind.value, objects[kind], sizes[kind], "", 0.0) for kind in Kind]
+    yield from [(kind.value, objects[kind], sizes[kind], "", 0.0) for kind in ObjectKind]
 
 
-def added_up(tallies: Iterable[Tally], leaked: Leaked) -> Finding:
+def added_up(tallies: Iterable[Tally], leaked: Leaked) -> GarbageReport:
     """The result of all ranges. `leaked` must be empty."""
-    counts, unknown = dict.fromkeys(Kind, Count()), list[str]()
+    counts, unknown = dict.fromkeys(ObjectKind, ObjectCount()), list[str]()
     for name, objects, size, key, modified_s in tallies:
-        kind = Kind(name)
-        counts[kind] = Count(counts[kind].objects + objects, counts[kind].bytes + size)
-        if key and kind is Kind.LEAKED:
+        kind = ObjectKind(name)
+        counts[kind] = ObjectCount(counts[kind].objects + objects, counts[kind].bytes + size)
+        if key and kind is ObjectKind.LEAKED:
             leaked.append(ObjectInfo(key, size, modified_s))
         elif key:
             unknown.append(key)
-    return Finding(counts, leaked, unknown[:UNKNOWN_SHOWN])
+    return GarbageReport(counts, leaked, unknown[:UNKNOWN_SHOWN])
 
 
-def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, Kind]]:
+def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iterator[tuple[ObjectInfo, ObjectKind]]:
     shared = sharing.last_shared(store, volume)
     if part.after and isinstance(store, Seekable):
         listed = store.list_after(f"{volume}/", part.after)
@@ -227,29 +227,29 @@ def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iter
         listed = dropwhile(lambda info: info.key <= part.after, store.list(f"{volume}/"))
     for info in takewhile(lambda info: info.key <= part.last, listed) if part.last else listed:
         if (slice_id := slice_of(volume, info.key)) is not None:
-            yield info, Kind.LIVE if slice_id <= shared else needed.kind(slice_id)
+            yield info, ObjectKind.LIVE if slice_id <= shared else needed.kind(slice_id)
         elif not sharing.is_note(info.key):  # a note is not data: it records who uses the objects
-            yield info, Kind.UNKNOWN
+            yield info, ObjectKind.UNKNOWN
     if not part.after and isinstance(store, Unfinished):
         for info in store.unfinished(f"{volume}/"):
-            yield info, Kind.LEAKED
+            yield info, ObjectKind.LEAKED
 
 
-def remove(store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Metadata) -> Iterator[Count]:
+def remove(store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Metadata) -> Iterator[ObjectCount]:
     """Remove the objects that `find` reported as leaked, in batches. Yields the total so far. The metadata is read again first,
     and objects that it needs after all stay: that would be a bug, but must not lose data. Raises the same as `find`."""
     needed, shared = metadata(), sharing.last_shared(store, volume)
     confirmed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
-    gone = Count()
+    gone = ObjectCount()
     while batch := list(islice(confirmed, _BATCH)):
         store.delete([info.key for info in batch])
-        gone = Count(gone.objects + len(batch), gone.bytes + sum(info.size for info in batch))
+        gone = ObjectCount(gone.objects + len(batch), gone.bytes + sum(info.size for info in batch))
         yield gone
 
 
 def _is_leaked(volume: str, key: str, needed: Needed, shared: int) -> bool:
     slice_id = slice_of(volume, key)
     return slice_id is None or (
-        slice_id > shared and needed.kind(slice_id) is Kind.LEAKED
+        slice_id > shared and needed.kind(slice_id) is ObjectKind.LEAKED
         # Without a slice: an interrupted upload.
     )

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from keelfs.objects.block import BlockId
-from keelfs.objects.slices import CHUNK_BYTES, Extent
+from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
 #: The bits of a slice's number from this one on are its origin (keelfs/core/model.py).
 ORIGIN_SHIFT: Final = 48
@@ -36,7 +36,7 @@ class ExtentRange(NamedTuple):
 
     pos: int
     length: int
-    extent: Extent | None
+    extent: SliceExtent | None
     off: int
 
 
@@ -61,7 +61,7 @@ def chunk_ranges(offset: int, size: int) -> Iterator[ChunkRange]:
         offset += length
 
 
-def extent_ranges(extents: Sequence[Extent], pos: int, length: int) -> Iterator[ExtentRange]:
+def extent_ranges(extents: Sequence[SliceExtent], pos: int, length: int) -> Iterator[ExtentRange]:
     """Divide a range of a chunk by its (sorted, disjoint) extents and the holes between them, in order."""
     end = pos + length
     at = max(bisect_right(extents, pos, key=_pos) - 1, 0)

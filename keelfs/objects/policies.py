@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from keelfs.base.console import counted
 from keelfs.base.errors import ClientError
-from keelfs.objects.cloud.bucket import OFFLINE, Bucket
+from keelfs.objects.cloud.bucket import OFFLINE, BucketUrl
 from keelfs.objects.object_store import Keys, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local
 
@@ -50,7 +50,7 @@ _Json = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class PolicyFinding:
     """`text`: what is wrong, and what to set. `is_unknown`: it only says what could not be checked."""
 
     is_fatal: bool
@@ -58,7 +58,7 @@ class Finding:
     is_unknown: bool = False
 
 
-def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s: float = LIMIT_S) -> list[Finding]:
+def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s: float = LIMIT_S) -> list[PolicyFinding]:
     """What is wrong with the policies of the store's bucket, the fatal findings first. It writes nothing, blocks for at most
     `limit_s`, and reports failures as findings. `prefixes`: those of the volumes' objects. Without them, a rule for a part of
     the store counts only if the first objects that it matches include KeelFS's."""
@@ -76,18 +76,18 @@ def require(url: str, prefixes: Collection[str], say: Callable[[str], None], key
             say(f"warning: {one.text}")
 
 
-def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[Finding]:
+def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *, writes: bool) -> list[PolicyFinding]:
     if is_local(url):
         return []
     from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
 
-    found: list[Finding] = []
+    found: list[PolicyFinding] = []
     why = f"the store has not answered within {limit_s:g} s"
 
     def run() -> None:
         nonlocal why
         try:
-            with closing(CloudStore(Bucket.of(url), keys=keys)) as store:
+            with closing(CloudStore(BucketUrl.of(url), keys=keys)) as store:
                 for one in _Survey(store, prefixes).findings(writes=writes):
                     found.append(one)  # noqa: PERF402 - those before a failure count
             why = ""
@@ -99,7 +99,7 @@ def _findings(url: str, keys: Keys, prefixes: Collection[str], limit_s: float, *
     thread = threading.Thread(target=run, name="policies", daemon=True)  # nothing else ends an answer that trickles
     thread.start()
     thread.join(limit_s)
-    unknown = [Finding(False, f"the policies of {url} are unknown: {why.rstrip('.')}. {_BY_HAND}", True)] if why else []
+    unknown = [PolicyFinding(False, f"the policies of {url} are unknown: {why.rstrip('.')}. {_BY_HAND}", True)] if why else []
     return sorted(found, key=lambda one: not one.is_fatal)[:_FINDINGS_MAX] + unknown
 
 
@@ -113,11 +113,11 @@ class _Survey:
         self._prefixes = sorted(prefixes)
         self._folders = [self._top + one for one in (*_SHARED, *(f"{prefix}/" for prefix in prefixes))]
 
-    def findings(self, *, writes: bool) -> Iterator[Finding]:
+    def findings(self, *, writes: bool) -> Iterator[PolicyFinding]:
         self._store.require_credentials()
         if self._store.bucket.scheme != "s3":
             what = "lifecycle rules, versioning, retention and public access"
-            yield Finding(False, f"KeelFS does not read the {what} of {self._name}. {_BY_HAND}", True)
+            yield PolicyFinding(False, f"KeelFS does not read the {what} of {self._name}. {_BY_HAND}", True)
             yield from self._announced_expiry(writes=writes)
             return
         from keelfs.objects.cloud.bucket_api import BucketApi  # here: boto3 takes a third of a second
@@ -146,9 +146,9 @@ class _Survey:
             by_hand = "" if has_rules else f". {_BY_HAND}"
             why = next(iter(unread.values()))
             text = f"these settings of {self._name} are unknown: {names} ({why}). The keys need {permissions}{by_hand}"
-            yield Finding(False, text, True)
+            yield PolicyFinding(False, text, True)
 
-    def _lifecycle(self, rules: Sequence[_Json]) -> Iterator[Finding]:
+    def _lifecycle(self, rules: Sequence[_Json]) -> Iterator[PolicyFinding]:
         for rule in rules:
             expiry = rule.get("Expiration", {})
             moves = [one for one in rule.get("Transitions", ()) if one.get("StorageClass") not in _ONLINE]
@@ -157,13 +157,15 @@ class _Survey:
                 continue
             subject = f"the lifecycle rule {str(rule.get('ID', ''))[:80]!r} of {self._name}"
             if _when(expiry):
-                yield Finding(True, f"{subject} deletes KeelFS's objects {_when(expiry)}, {self._advice()}")
+                yield PolicyFinding(True, f"{subject} deletes KeelFS's objects {_when(expiry)}, {self._advice()}")
             elif archives:
                 what = f"to {archives[0]['StorageClass']} {_when(archives[0])}, where they cannot be read"
-                yield Finding(True, f"{subject} moves KeelFS's objects {what}, {self._advice()}")
+                yield PolicyFinding(True, f"{subject} moves KeelFS's objects {what}, {self._advice()}")
             else:
                 what = f"to the class {str(moves[0].get('StorageClass'))[:80]!r} {_when(moves[0])}"
-                yield Finding(False, f"{subject} moves KeelFS's objects {what}. Make sure that they can be read there at once")
+                yield PolicyFinding(
+                    False, f"{subject} moves KeelFS's objects {what}. Make sure that they can be read there at once"
+                )
 
     def _advice(self) -> str:
         place = f"outside {self._top}" if self._top else "that KeelFS does not use"
@@ -185,20 +187,20 @@ class _Survey:
     def _first_object(self, prefix: str) -> str:
         return next((one.key for one in islice(self._store.list(prefix), _LISTED_MAX) if _OF_KEELFS.match(one.key)), "")
 
-    def _announced_expiry(self, *, writes: bool) -> Iterator[Finding]:
+    def _announced_expiry(self, *, writes: bool) -> Iterator[PolicyFinding]:
         """Needs no permission but those for objects."""
         folders = [f"{prefix}/chunks/" for prefix in self._prefixes[:_SAMPLES_MAX]] or [""]
         for folder in (*folders, _SHARED[0]):
             if told := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):
                 what = f"says that a lifecycle rule will delete KeelFS's objects ({told[:200]!r})"
-                yield Finding(True, f"{self._name} {what}, {self._advice()}")
+                yield PolicyFinding(True, f"{self._name} {what}, {self._advice()}")
                 return
 
     def _expiry_of_probe(self, folder: str) -> str:
-        from keelfs.objects.cloud.account import Request
+        from keelfs.objects.cloud.account import BucketRequest
 
         key, bucket = f"{folder}probe-{secrets.token_hex(8)}", self._store.bucket
-        request = Request("PUT", self._top + key, headers=dict(bucket.upload_headers), body=[b"KeelFS was here"])
+        request = BucketRequest("PUT", self._top + key, headers=dict(bucket.upload_headers), body=[b"KeelFS was here"])
         answer = self._store.connection.ask(request, f"write {key}")
         try:
             return answer.headers.get(bucket.cloud.expiry) or ("" if bucket.scheme == "s3" else self._expiry(key))
@@ -210,32 +212,32 @@ class _Survey:
         return key and self._expiry(key)
 
     def _expiry(self, key: str) -> str:
-        from keelfs.objects.cloud.account import Request
+        from keelfs.objects.cloud.account import BucketRequest
 
         try:
-            answer = self._store.connection.ask(Request("HEAD", self._top + key), f"look at {key}", key)
+            answer = self._store.connection.ask(BucketRequest("HEAD", self._top + key), f"look at {key}", key)
         except ObjectMissing:
             return ""
         return answer.headers.get(self._store.bucket.cloud.expiry, "")
 
-    def _versions(self, rules: Sequence[_Json]) -> Iterator[Finding]:
+    def _versions(self, rules: Sequence[_Json]) -> Iterator[PolicyFinding]:
         cleaned = [_prefix_of(one) for one in rules if "NoncurrentVersionExpiration" in one]
         if not any(prefix is not None and self._top.startswith(prefix) for prefix in cleaned):
             rule = {"ID": "keelfs-old-versions", "Status": "Enabled", "Filter": {"Prefix": self._top}}
             ends = {"NoncurrentVersionExpiration": {"NoncurrentDays": 7}, "Expiration": {"ExpiredObjectDeleteMarker": True}}
             text = f"{self._name} keeps versions for ever, so deleted data frees no space. Add this to its lifecycle rules"
-            yield Finding(False, f"{text}: {json.dumps(rule | ends)}")
+            yield PolicyFinding(False, f"{text}: {json.dumps(rule | ends)}")
 
-    def _lock(self, answer: _Json) -> Iterator[Finding]:
+    def _lock(self, answer: _Json) -> Iterator[PolicyFinding]:
         if kept := answer.get("ObjectLockConfiguration", {}).get("Rule", {}).get("DefaultRetention"):
             period = counted(years, "year", "years") if (years := kept.get("Years")) else counted(kept["Days"], "day", "days")
-            yield Finding(
+            yield PolicyFinding(
                 False,
                 f"the object lock of {self._name} keeps every object for {period}, so deleted data takes space for that long. "
                 'If you do not want that, remove the default retention: {"ObjectLockEnabled": "Enabled"}',
             )
 
-    def _public_access(self, read: Callable[[str], _Json]) -> Iterator[Finding]:
+    def _public_access(self, read: Callable[[str], _Json]) -> Iterator[PolicyFinding]:
         statements = _several(json.loads(read("bucket_policy").get("Policy") or "{}").get("Statement"))
         grantees = [one.get("Grantee", {}).get("URI", "") for one in read("bucket_acl").get("Grants", ())]
         ways = {
@@ -245,7 +247,7 @@ class _Survey:
         for (what, switch), is_open in ways.items():
             if is_open and not read("public_access_block").get("PublicAccessBlockConfiguration", {}).get(switch):
                 text = f"the {what} of {self._name} gives everybody access to KeelFS's objects"
-                yield Finding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
+                yield PolicyFinding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
 
     def _is_public(self, statement: _Json) -> bool:
         """As in S3's own rule, only a condition on who asks, or from where, makes a statement private."""

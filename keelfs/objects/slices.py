@@ -15,7 +15,7 @@ INLINE_REACH: Final = 16
 ZEROS: Final = 2**64 - 1
 
 
-class Extent(NamedTuple):
+class SliceExtent(NamedTuple):
     """`length` bytes at `pos` of a chunk, stored at byte `off` of a slice. Extents are sorted and disjoint; gaps are holes."""
 
     pos: int
@@ -29,12 +29,12 @@ class Extent(NamedTuple):
 class ChunkMap(NamedTuple):
     """Where the data of one chunk is stored. `inline` holds the contents of its inline slices."""
 
-    extents: tuple[Extent, ...]
+    extents: tuple[SliceExtent, ...]
     inline: dict[int, bytes]
     owners: Mapping[int, int] = MappingProxyType({})  # for compaction only: slice -> chunks that hold it, if several do
 
 
-class NewSlice(NamedTuple):
+class SliceToCommit(NamedTuple):
     """A slice to commit; see meta.proto's NewSlice."""
 
     chunk: int

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote, urlsplit
 
-from keelfs.objects.cloud.bucket import CLOUDS, Bucket
+from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
 from keelfs.objects.object_store import Container, StoreUrlError
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ def _open_file(url: str, create: bool, keys: Keys) -> ObjectStore:
 def _open_bucket(url: str, create: bool, keys: Keys) -> ObjectStore:
     from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
 
-    return CloudStore(Bucket.of(url), keys=keys)
+    return CloudStore(BucketUrl.of(url), keys=keys)
 
 
 _KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, **dict.fromkeys(CLOUDS, _open_bucket)}
@@ -69,10 +69,10 @@ def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str =
     # `keelfs format` made the directory. In a new one, all objects would be missing instead of unreachable.
     if not mirror and not previous:
         return open_store(store, create=False)
-    from keelfs.objects.tiered_store import Tier, TieredStore
+    from keelfs.objects.tiered_store import TieredStore, UnderlyingStore
 
-    primary = Tier(store, lambda: open_volume(store, block_of, previous=previous if mirror else ""))
-    other = Tier(mirror or previous, lambda: open_store(mirror or previous, create=False))
+    primary = UnderlyingStore(store, lambda: open_volume(store, block_of, previous=previous if mirror else ""))
+    other = UnderlyingStore(mirror or previous, lambda: open_store(mirror or previous, create=False))
     target, source = (other, primary) if mirror else (primary, other)
     return TieredStore(target, source, primary=primary, block_of=block_of)
 

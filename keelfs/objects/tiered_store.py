@@ -44,7 +44,7 @@ _AVOID_S: Final = 10.0
 _log = get_logger(__name__)
 
 
-class Tier:
+class UnderlyingStore:
     """One of the two stores."""
 
     def __init__(self, url: str, opener: Callable[[], ObjectStore]) -> None:
@@ -73,10 +73,10 @@ class TieredStore:
 
     def __init__(
         self,
-        target: Tier,
-        source: Tier,
+        target: UnderlyingStore,
+        source: UnderlyingStore,
         *,
-        primary: Tier,
+        primary: UnderlyingStore,
         block_of: Callable[[str], BlockId],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -112,13 +112,15 @@ class TieredStore:
     def size(self, key: str) -> int:
         return self._either(key, self._order(), lambda store: store.size(key))[0]
 
-    def _order(self) -> tuple[Tier, Tier]:
+    def _order(self) -> tuple[UnderlyingStore, UnderlyingStore]:
         now_s = self._clock()
         if self._target.avoid_until_s > now_s >= self._source.avoid_until_s:
             return self._source, self._target
         return self._target, self._source
 
-    def _either(self, key: str, order: tuple[Tier, Tier], ask: Callable[[ObjectStore], Answer]) -> tuple[Answer, Tier]:
+    def _either(
+        self, key: str, order: tuple[UnderlyingStore, UnderlyingStore], ask: Callable[[ObjectStore], Answer]
+    ) -> tuple[Answer, UnderlyingStore]:
         failure: ObjectStoreError | None = None
         for tier in order:
             try:

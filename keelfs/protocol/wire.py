@@ -335,7 +335,7 @@ def copying_decoder(op: type[Any], message: Descriptor) -> Callable[[Any], ops.O
     return decode
 
 
-class Change(NamedTuple):
+class ChangeDecoder(NamedTuple):
     """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
 
     decode: Callable[[Any], ops.Op]
@@ -363,7 +363,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
 }
 
 
-def _change(kind: str) -> Change:
+def _change(kind: str) -> ChangeDecoder:
     """Raises TypeError if nothing would bound the size of the change in the log."""
     op, message = operations.OPERATIONS[kind], _MESSAGES[kind]
     check, decode = _BY_HAND.get(kind, (None, None))
@@ -372,7 +372,7 @@ def _change(kind: str) -> Change:
         if unbounded != ["name"]:
             raise TypeError(f"{kind} needs a check in _BY_HAND that bounds {unbounded}")
         check = _check_name
-    return Change(decode or copying_decoder(op, message), check)
+    return ChangeDecoder(decode or copying_decoder(op, message), check)
 
 
 CHANGES: Final = {kind: _change(kind) for kind in operations.CHANGES}

@@ -119,7 +119,7 @@ def peer_principal(certificate: dict[str, Any] | None) -> Principal | None:
     return found[0] if len(found) == 1 else None
 
 
-class Standing(NamedTuple):
+class CertificateStatus(NamedTuple):
     """This process's certificate, and the CAs that it trusts."""
 
     own: verified.Verified
@@ -134,7 +134,7 @@ class _Loaded(NamedTuple):
     client: ssl.SSLContext
     pem: PemBytes
     speaks_for: tuple[Principal, ...]
-    standing: Standing
+    standing: CertificateStatus
 
 
 class Contexts:
@@ -174,7 +174,7 @@ class Contexts:
     def pem(self) -> PemBytes:
         return self._current().pem
 
-    def standing(self) -> Standing:
+    def standing(self) -> CertificateStatus:
         return self._current().standing
 
     def _current(self) -> _Loaded:
@@ -209,7 +209,7 @@ class Contexts:
             client_context(files, clock=clock),
             pem_bytes(files, clock=clock),
             principals(alternative_names(own)[1]),
-            Standing(verified.of_certificate(own.public_bytes(Encoding.DER), trusted), trusted, names),
+            CertificateStatus(verified.of_certificate(own.public_bytes(Encoding.DER), trusted), trusted, names),
         )
 
     def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:

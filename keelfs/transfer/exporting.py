@@ -22,7 +22,7 @@ from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.snapshot_diff import Change
+from keelfs.client.snapshot_diff import DiffEntry
 from keelfs.core.snapshots.namespace import is_live
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.foreign.sources import Sources, is_of_keelfs
@@ -30,8 +30,8 @@ from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
 from keelfs.transfer.parallel import Start, Threads, completed, tasks
-from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
-from keelfs.transfer.tree import Tree, mtime_of
+from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
+from keelfs.transfer.tree import TransferTree, mtime_of
 
 _LARGE_AT_ONCE: Final = 2
 _PARTS_AT_ONCE: Final = 8  # of each; they are in memory
@@ -46,7 +46,7 @@ _KINDS: Final = {
 class _Contents:
     """Reads an open file, and fails if it changes meanwhile. `attr`: after it was opened."""
 
-    def __init__(self, tree: Tree, file: FileHandle, attr: Attr, advance: Callable[[int], None]) -> None:
+    def __init__(self, tree: TransferTree, file: FileHandle, attr: Attr, advance: Callable[[int], None]) -> None:
         self._tree = tree
         self._file = file
         self._fields = attr.fields
@@ -70,12 +70,12 @@ class Export:
     def __init__(
         self,
         bucket: ForeignBucket,
-        tree: Tree,
+        tree: TransferTree,
         sources: Sources,
         own: tuple[str, ...],
         threads: Threads,
         options: TransferOptions,
-        report: Report,
+        report: TransferReport,
     ) -> None:
         self._bucket = bucket
         self._tree = tree
@@ -103,7 +103,7 @@ class Export:
             else:
                 await self._entry(attr, (posixpath.basename(top),), start)
 
-    async def _changes(self, changes: Sequence[Change]) -> None:
+    async def _changes(self, changes: Sequence[DiffEntry]) -> None:
         """Deletions come first, because some stores refuse the key `a/b` while they have `a`."""
         files = [(tuple(os.fsencode(one.path).split(b"/")), one.change) for one in changes if not one.is_dir]
         is_there = {names: change != "removed" for names, change in files if self._owns(names)}  # the last change counts
@@ -126,7 +126,7 @@ class Export:
                 raise Skipped(f"{self._bucket.name(key)} is not deleted, because files may be read from it")
             if not self._options.dry_run:
                 await self._threads.run(partial(uploads.delete, self._bucket, key))
-            self._report.add(Result(Outcome.DELETED, path))
+            self._report.add(TransferResult(Outcome.DELETED, path))
 
     def _may_be_read(self, key: str) -> bool:
         return is_of_keelfs(key) or self._sources.covering(self._bucket.place.bucket, key) is not None
@@ -138,7 +138,7 @@ class Export:
                 is_empty = False
                 await self._entry(attr, (*names, name), start)
         if is_empty and names and self._owns(names):
-            self._report.add(Result(Outcome.LEFT_OUT, path_text(names), 0, "an empty directory"))
+            self._report.add(TransferResult(Outcome.LEFT_OUT, path_text(names), 0, "an empty directory"))
 
     async def _entry(self, attr: Attr, names: tuple[bytes, ...], start: Start) -> None:
         kind, path = stat.S_IFMT(attr.fields.mode), path_text(names)
@@ -162,10 +162,10 @@ class Export:
     async def _attempt(self, attr: Attr, key: str, path: str) -> None:
         with self._report.attempt(path, attr.fields.size):
             if await self._is_there(attr, key):
-                self._report.add(Result(Outcome.UNCHANGED, path, attr.fields.size))
+                self._report.add(TransferResult(Outcome.UNCHANGED, path, attr.fields.size))
                 return
             size = attr.fields.size if self._options.dry_run else await self._upload(attr.ino, key)
-            self._report.add(Result(Outcome.COPIED, path, size))
+            self._report.add(TransferResult(Outcome.COPIED, path, size))
 
     async def _is_there(self, attr: Attr, key: str) -> bool:
         """Whether the object is up to date. Raises Skipped if it must not be written."""

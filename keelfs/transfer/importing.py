@@ -25,8 +25,8 @@ from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.keys import Clashes, names_of
 from keelfs.transfer.packs import FILES_MAX, Packs
 from keelfs.transfer.parallel import Start, Threads, completed, tasks
-from keelfs.transfer.report import Outcome, Report, Result, Skipped, TransferOptions
-from keelfs.transfer.tree import Tree, mtime_of
+from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
+from keelfs.transfer.tree import TransferTree, mtime_of
 
 PART_BYTES: Final = 8 << 20
 _REPLACED: Final = "the object was replaced during the import; repeat the command"
@@ -38,13 +38,13 @@ class Import:
     def __init__(
         self,
         bucket: ForeignBucket,
-        tree: Tree,
+        tree: TransferTree,
         in_place: InPlace,
         packs: Packs,
         own: tuple[str, ...],
         threads: Threads,
         options: TransferOptions,
-        report: Report,
+        report: TransferReport,
     ) -> None:
         self._bucket = bucket
         self._prefix = bucket.place.prefix
@@ -97,7 +97,7 @@ class Import:
         if not self._options.part.owns(key.encode(errors="surrogatepass")):
             return
         if found.key.startswith(self._own):
-            self._report.add(Result(Outcome.LEFT_OUT, name, found.size, "the volume's own object"))
+            self._report.add(TransferResult(Outcome.LEFT_OUT, name, found.size, "the volume's own object"))
             return
         with self._report.attempt(name, found.size):
             if not found.size and found.key.endswith("/"):  # consoles create such objects as folders
@@ -122,7 +122,7 @@ class Import:
             if not self._report.stopped:
                 with self._report.attempt(self._bucket.name(found.key), found.size):
                     outcome, why = await self._import(found, parent, name)
-                    self._report.add(Result(outcome, self._bucket.name(found.key), found.size, why))
+                    self._report.add(TransferResult(outcome, self._bucket.name(found.key), found.size, why))
 
     async def _import(self, found: Foreign, parent: int, name: bytes) -> tuple[Outcome, str]:
         existing = await self._tree.find(parent, name) if parent else None

@@ -14,7 +14,7 @@ from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.foreign.sources import is_followed
 from keelfs.objects.layout import block_ranges, object_key
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError
-from keelfs.objects.slices import CHUNK_BYTES, NewSlice
+from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 from keelfs.objects.volume_settings import DataAccess
 from keelfs.transfer.parallel import completed, tasks
 from keelfs.transfer.report import NO_SOURCE
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.slice_service import MetaSliceService
-    from keelfs.objects.cloud.bucket import Bucket
+    from keelfs.objects.cloud.bucket import BucketUrl
     from keelfs.objects.foreign.bucket import Foreign
     from keelfs.objects.volume_settings import VolumeSettings
     from keelfs.transfer.parallel import Threads
@@ -50,7 +50,7 @@ class InPlace:
 
     def __init__(
         self,
-        bucket: Bucket,
+        bucket: BucketUrl,
         volume: str,
         settings: VolumeSettings,
         store: VolumeStore,
@@ -110,7 +110,7 @@ class InPlace:
         async def chunk(offset: int) -> None:
             number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
             await self._threads.run(partial(self._put, pinned.reference._replace(offset=offset), number, size))
-            whole = NewSlice(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
+            whole = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
             await completed(self._service.commit(ino, [whole], 0, False))
             self._service.settled(number)
             advance(size)

@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from keelfs.client.files.namespace import NAME_MAX
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.stores import is_local
 from keelfs.transfer.report import Skipped
 
@@ -49,7 +49,7 @@ def own_prefixes(volume: str, settings: VolumeSettings, bucket: str) -> tuple[st
     """The prefixes in a bucket of this name that belong to the volume: `volume destroy` deletes everything there. Endpoints are
     not compared, because many lead to one server."""
     urls = (settings.store_url, settings.mirror_store, settings.previous_store)
-    stores = [Bucket.of(url) for url in urls if url and not is_local(url)]
+    stores = [BucketUrl.of(url) for url in urls if url and not is_local(url)]
     return tuple(
         f"{store.prefix}{prefix}/"
         for store in stores

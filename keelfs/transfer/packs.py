@@ -14,7 +14,7 @@ from typing import Final
 from keelfs.api.file_handle import FileHandle
 from keelfs.base.buffers import Buffer, joined
 from keelfs.transfer.parallel import completed
-from keelfs.transfer.tree import Tree
+from keelfs.transfer.tree import TransferTree
 
 FILE_BYTES_MAX: Final = 256 << 10
 FILES_MAX: Final = 128
@@ -24,13 +24,13 @@ _WAIT_S: Final = 0.5
 class _Pack:
     """Its task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
 
-    def __init__(self, tree: Tree, directory: int) -> None:
+    def __init__(self, tree: TransferTree, directory: int) -> None:
         self.files: list[tuple[FileHandle, Buffer]] = []
         self.size = 0
         self.is_closed = asyncio.Event()
         self.stored = asyncio.create_task(self._store(tree, directory))
 
-    async def _store(self, tree: Tree, directory: int) -> None:
+    async def _store(self, tree: TransferTree, directory: int) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_S):
                 await self.is_closed.wait()
@@ -46,7 +46,7 @@ class _Pack:
 class Packs:
     """For the event loop."""
 
-    def __init__(self, tree: Tree, block_bytes: int, inline_bytes: int) -> None:
+    def __init__(self, tree: TransferTree, block_bytes: int, inline_bytes: int) -> None:
         self._tree = tree
         self._block_bytes = block_bytes
         self._inline_bytes = inline_bytes

@@ -16,7 +16,7 @@ from keelfs.base.part import WHOLE, Part
 from keelfs.objects.object_store import ObjectStoreError
 
 if TYPE_CHECKING:
-    from keelfs.client.snapshot_diff import Change
+    from keelfs.client.snapshot_diff import DiffEntry
 
 FAILURES_KEPT: Final = 100
 NO_SOURCE: Final = "not in a source of the volume"
@@ -35,7 +35,7 @@ class TransferOptions:
     dry_run: bool = False
     copy: bool = False  # import nothing in place
     part: Part = WHOLE  # of the paths below the prefix or the directory
-    changes: Sequence[Change] | None = None  # export only these, of the snapshot at `path`
+    changes: Sequence[DiffEntry] | None = None  # export only these, of the snapshot at `path`
     delete: bool = False  # the objects of the removed files among them
 
 
@@ -48,7 +48,7 @@ class Outcome(enum.StrEnum):
     FAILED = "failed"
 
 
-class Result(NamedTuple):
+class TransferResult(NamedTuple):
     """Of one object or file. Unless it has failed, `why` is one of a few fixed texts."""
 
     outcome: Outcome
@@ -62,18 +62,18 @@ class Skipped(ClientError):
 
 
 @dataclass(slots=True)
-class Report:
+class TransferReport:
     """For the event loop. `tell` gets each result, and `advance` the bytes that were transferred."""
 
-    tell: Callable[[Result], None] = lambda result: None
+    tell: Callable[[TransferResult], None] = lambda result: None
     advance: Callable[[int], None] = lambda count: None
     files: Counter[Outcome] = field(default_factory=Counter)
     bytes: Counter[Outcome] = field(default_factory=Counter)
     reasons: Counter[tuple[Outcome, str]] = field(default_factory=Counter)
-    failures: list[Result] = field(default_factory=list)
+    failures: list[TransferResult] = field(default_factory=list)
     stopped: str = ""  # why the run ended early
 
-    def add(self, result: Result) -> None:
+    def add(self, result: TransferResult) -> None:
         self.files[result.outcome] += 1
         self.bytes[result.outcome] += result.size
         if result.outcome is Outcome.FAILED:
@@ -89,9 +89,9 @@ class Report:
         try:
             yield
         except (Skipped, ObjectStoreError) as error:
-            self.add(Result(Outcome.FAILED, name, size, str(error)))
+            self.add(TransferResult(Outcome.FAILED, name, size, str(error)))
         except FsError as error:
-            self.add(Result(Outcome.FAILED, name, size, explained(error)))
+            self.add(TransferResult(Outcome.FAILED, name, size, explained(error)))
             if error.errno in _FATAL:
                 self.stopped = explained(error)
 

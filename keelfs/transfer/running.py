@@ -11,14 +11,14 @@ from dataclasses import replace
 
 from keelfs.api.client import Client, top_of_grant
 from keelfs.api.options import Config
-from keelfs.api.paths import Paths
+from keelfs.api.paths import PathResolver
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import located, settings_for, volume_path
-from keelfs.objects.cloud.bucket import CLOUDS, Bucket
+from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.object_store import ObjectStoreError, store_errors
 from keelfs.transfer.exporting import Export
@@ -27,17 +27,17 @@ from keelfs.transfer.in_place import InPlace
 from keelfs.transfer.keys import own_prefixes
 from keelfs.transfer.packs import Packs
 from keelfs.transfer.parallel import Threads
-from keelfs.transfer.report import Report, TransferOptions, explained
-from keelfs.transfer.tree import Tree
+from keelfs.transfer.report import TransferOptions, TransferReport, explained
+from keelfs.transfer.tree import TransferTree
 
 
-def run(options: TransferOptions, report: Report) -> None:
+def run(options: TransferOptions, report: TransferReport) -> None:
     """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
     if options.bucket.partition("://")[0] not in CLOUDS:
         advice = "check the order of the arguments. To copy local files, use a mount or fsspec's put and get"
         raise ClientError(f"the bucket must be an s3://, gs:// or az:// URL; {advice}", exit_code=ExitCode.USAGE)
     with store_errors("the bucket does not work"):
-        bucket = ForeignBucket(Bucket.of(options.bucket), profile=options.profile)
+        bucket = ForeignBucket(BucketUrl.of(options.bucket), profile=options.profile)
     with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
         try:
             asyncio.run(_connect_and_run(_config(options), bucket, threads, options, report))
@@ -71,7 +71,7 @@ def _config(options: TransferOptions) -> Config:
 
 
 async def _connect_and_run(
-    config: Config, bucket: ForeignBucket, threads: Threads, options: TransferOptions, report: Report
+    config: Config, bucket: ForeignBucket, threads: Threads, options: TransferOptions, report: TransferReport
 ) -> None:
     task = asyncio.current_task()
     assert task is not None
@@ -80,7 +80,7 @@ async def _connect_and_run(
     top = await top_of_grant(config)
     client = await Client.start(replace(config, url=top), "imports and exports cross no junction")
     try:
-        tree, store, settings = Tree(Paths(client)), client.parts.store, client.meta.settings
+        tree, store, settings = TransferTree(PathResolver(client)), client.parts.store, client.meta.settings
         volume = client.config.url.volume
         path, own = b"/" + config.url.subdir.removeprefix(top.subdir), own_prefixes(volume, settings, bucket.place.bucket)
         if options.exports:

@@ -16,7 +16,7 @@ from typing import Final
 
 from keelfs.api.entries import NO_CHANGES, batches
 from keelfs.api.file_handle import FileHandle
-from keelfs.api.paths import Paths, is_directory, umask
+from keelfs.api.paths import PathResolver, is_directory, umask
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, times_of
@@ -47,8 +47,8 @@ def _no_link(name: bytes, attr: Attr) -> Attr:
     return attr
 
 
-class Tree:
-    def __init__(self, paths: Paths) -> None:
+class TransferTree:
+    def __init__(self, paths: PathResolver) -> None:
         self._paths = paths
         self._files = paths.files
         self._caller = paths.caller

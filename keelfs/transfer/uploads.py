@@ -11,7 +11,7 @@ from xml.etree.ElementTree import Element
 from xml.sax.saxutils import escape
 
 from keelfs.base.buffers import Buffer
-from keelfs.objects.cloud.account import Request
+from keelfs.objects.cloud.account import BucketRequest
 from keelfs.objects.cloud.listing import document
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.foreign.bucket import ForeignBucket
@@ -41,17 +41,17 @@ class _Multipart:
         self._key = key
         self._doing = f"write {bucket.name(key)}"
         self._abort_earlier()
-        begin = Request("POST", key, {"uploads": ""}, bucket.upload_headers(mtime_ns))
+        begin = BucketRequest("POST", key, {"uploads": ""}, bucket.upload_headers(mtime_ns))
         self._id = self._ask(begin, "InitiateMultipartUploadResult").findtext("UploadId", "")
 
     def add(self, number: int, data: Sequence[Buffer]) -> str:
-        request = Request("PUT", self._key, {"partNumber": str(number), "uploadId": self._id}, body=data)
+        request = BucketRequest("PUT", self._key, {"partNumber": str(number), "uploadId": self._id}, body=data)
         return self._connection.ask(request, self._doing).headers.get("etag", "")
 
     def finish(self, receipts: Sequence[str]) -> None:
         parts = (f"<Part><PartNumber>{at}</PartNumber><ETag>{escape(one)}</ETag></Part>" for at, one in enumerate(receipts, 1))
         body = f"<CompleteMultipartUpload>{''.join(parts)}</CompleteMultipartUpload>".encode()
-        request = Request("POST", self._key, {"uploadId": self._id}, {"content-type": "application/xml"}, [body])
+        request = BucketRequest("POST", self._key, {"uploadId": self._id}, {"content-type": "application/xml"}, [body])
         self._ask(request, "CompleteMultipartUploadResult")
 
     def abort(self) -> None:
@@ -59,17 +59,17 @@ class _Multipart:
 
     def _abort(self, upload: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self._connection.ask(Request("DELETE", self._key, {"uploadId": upload}), self._doing, self._key)
+            self._connection.ask(BucketRequest("DELETE", self._key, {"uploadId": upload}), self._doing, self._key)
 
     def _abort_earlier(self) -> None:
         """Remove the parts that a killed export has left. MinIO lists the uploads of one key, but not those of a prefix."""
         with contextlib.suppress(ObjectDenied, ObjectMissing):  # credentials that may only write are enough for an export
-            request = Request("GET", query={"uploads": "", "prefix": self._key})
+            request = BucketRequest("GET", query={"uploads": "", "prefix": self._key})
             for upload in self._ask(request, "ListMultipartUploadsResult", self._key).iterfind("Upload"):
                 if upload.findtext("Key") == self._key:
                     self._abort(upload.findtext("UploadId", ""))
 
-    def _ask(self, request: Request, root: str, missing: str | None = None) -> Element:
+    def _ask(self, request: BucketRequest, root: str, missing: str | None = None) -> Element:
         return self._connection.retried(
             lambda: document(self._connection.send(request, self._doing, missing), root, self._doing)
         )
@@ -88,13 +88,13 @@ class _Blocks:
     def add(self, number: int, data: Sequence[Buffer]) -> str:
         receipt = base64.b64encode(f"{self._id}{number:05}".encode()).decode()
         scope = {name: value for name, value in self._headers.items() if name == "x-ms-encryption-scope"}
-        self._connection.ask(Request("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._doing)
+        self._connection.ask(BucketRequest("PUT", self._key, {"comp": "block", "blockid": receipt}, scope, data), self._doing)
         return receipt
 
     def finish(self, receipts: Sequence[str]) -> None:
         blocks = "".join(f"<Latest>{one}</Latest>" for one in receipts)
         body = f'<?xml version="1.0" encoding="utf-8"?><BlockList>{blocks}</BlockList>'
-        request = Request("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()])
+        request = BucketRequest("PUT", self._key, {"comp": "blocklist"}, self._headers, [body.encode()])
         if (status := self._connection.ask(request, self._doing).status) != _CREATED:
             why = f"the answer ({status}) is not that of Azure; check the endpoint, and any proxy before it"
             raise ObjectStoreError(f"cannot {self._doing}: {why}", transient=True)
@@ -108,14 +108,14 @@ _UPLOADS: Final[Mapping[str, Callable[[ForeignBucket, str, int], Upload]]] = {"s
 
 def put(bucket: ForeignBucket, key: str, data: Sequence[Buffer], mtime_ns: int) -> None:
     doing = f"write {bucket.name(key)}"
-    answer = bucket.connection.ask(Request("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), doing)
+    answer = bucket.connection.ask(BucketRequest("PUT", key, headers=bucket.upload_headers(mtime_ns), body=data), doing)
     with contextlib.suppress(ObjectDenied):  # credentials that may only write are enough for an export
         require_stored(data, answer.headers.get("etag", ""), lambda: bucket.head(key).size, doing)
 
 
 def delete(bucket: ForeignBucket, key: str) -> None:
     with contextlib.suppress(ObjectMissing):
-        bucket.connection.ask(Request("DELETE", key), f"delete {bucket.name(key)}", bucket.name(key))
+        bucket.connection.ask(BucketRequest("DELETE", key), f"delete {bucket.name(key)}", bucket.name(key))
 
 
 def begin(bucket: ForeignBucket, key: str, mtime_ns: int) -> Upload:

@@ -41,18 +41,18 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class RemoteCaller:
     """`identity` is the name in the certificate, NAME/LABEL for a token, and empty for a client without either."""
 
     identity: str
     address: str = ""  # its IP address
     expires_s: float = 0.0  # of its certificate or token, since the epoch; 0: never
     limit: Grant | None = None  # from a token or a mirror: the caller gets no more than this
-    mirror: Caller | None = None  # that relays its requests
+    mirror: RemoteCaller | None = None  # that relays its requests
     insecure: bool = False  # the server runs without TLS, so it cannot tell clients apart
     certificate: Verified | None = None  # its own, the one that signed its token, or its mirror's
     issuer: str = ""  # of its token, if that is another name: it must be an administrator
-    dashboard: Caller | None = None  # that makes the call for this visitor
+    dashboard: RemoteCaller | None = None  # that makes the call for this visitor
     looks_only: bool = False  # a visitor's login allows no actions
     token: Token | None = None  # below a junction, `limit` is not the token's own
 
@@ -70,18 +70,18 @@ def name_of(identity: str) -> str:
     return identity.partition("/")[0]
 
 
-def of_connection(transport: asyncio.BaseTransport) -> Caller:
+def of_connection(transport: asyncio.BaseTransport) -> RemoteCaller:
     """The caller of a connection whose TLS handshake, if any, is complete."""
     address = (transport.get_extra_info("peername") or ("",))[0]
     if transport.get_extra_info("ssl_object") is None:
-        return Caller("", address, insecure=True)
+        return RemoteCaller("", address, insecure=True)
     from keelfs.tls import verified  # slow to import, and a server without TLS does not need it
     from keelfs.tls.contexts import peer_principal
 
     certificate = transport.get_extra_info("peercert")
     principal = peer_principal(certificate)
     if principal is None:
-        return Caller("", address)
+        return RemoteCaller("", address)
     name = NODE + principal.name if principal.kind == "node" else principal.name
     shown = verified.of_connection(transport.get_extra_info("ssl_object"))
-    return Caller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]), certificate=shown)
+    return RemoteCaller(name, address, ssl.cert_time_to_seconds(certificate["notAfter"]), certificate=shown)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from keelfs.core.access.grant import Grant
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.subtree import Subtree
 
 
@@ -15,7 +15,7 @@ from keelfs.metaserver.access.subtree import Subtree
 class Permit:
     """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
 
-    caller: Caller
+    caller: RemoteCaller
     volume: str
     path: bytes
     grant: Grant

@@ -20,7 +20,7 @@ from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.trust import Trust
 from keelfs.metaserver.errors import MetaserverError
 
@@ -42,7 +42,7 @@ class Denied(MetaserverError):
 class DeniedToken(Denied):
     """A trusted client has signed the token, but it is not valid now. `bearer` is only for the audit."""
 
-    def __init__(self, why: str, bearer: Caller) -> None:
+    def __init__(self, why: str, bearer: RemoteCaller) -> None:
         super().__init__(why)
         self.bearer = bearer
 
@@ -73,7 +73,9 @@ class Policy:
         self._window = 0
         self._logged: Counter[str] = Counter()  # in the window
 
-    def verified(self, verify: Callable[[str, frozenset[bytes], str, float], Caller], text: str, address: str) -> Caller:
+    def verified(
+        self, verify: Callable[[str, frozenset[bytes], str, float], RemoteCaller], text: str, address: str
+    ) -> RemoteCaller:
         """The caller that shows a token or a login. `verify` is from tokens.py. Raises Denied."""
         now_s, later_s = self.clock(), self._later_clock()
         if later_s - now_s > JUMP_NS / 1e9:
@@ -91,7 +93,7 @@ class Policy:
         stored = grant_table.of_name(self._txn, name) if self._has_grants() else ()
         return [one for one in stored if one not in self.suspended] if self.suspended else stored
 
-    def grants(self, caller: Caller) -> list[Grant]:
+    def grants(self, caller: RemoteCaller) -> list[Grant]:
         """The grants that the caller can use now, from its address. `caller.limit` is not applied."""
         if caller.insecure:
             return [grant_table.FIRST_ADMIN]
@@ -99,14 +101,14 @@ class Policy:
             return []
         return [one for one in self.grants_of_name(caller.name) if one.admits(caller.address)]
 
-    def _is_logged_in(self, visitor: Caller) -> bool:
+    def _is_logged_in(self, visitor: RemoteCaller) -> bool:
         return self.clock() < visitor.expires_s and self.trust.accepts(visitor.certificate)
 
-    def may_host(self, dashboard: Caller) -> bool:
+    def may_host(self, dashboard: RemoteCaller) -> bool:
         """Whether a caller may make calls for visitors."""
         return any(one.role in (Role.ADMIN, Role.OPERATOR) for one in self.grants(dashboard))
 
-    def mount_grant(self, caller: Caller, volume: str, path: bytes) -> Grant:
+    def mount_grant(self, caller: RemoteCaller, volume: str, path: bytes) -> Grant:
         """What the caller may do at a path of a volume. Of several grants, the one with the longest path applies; an
         administrator may do everything. Raises Denied."""
         if caller.issuer:
@@ -118,7 +120,7 @@ class Policy:
             grant = replace(grant, mode=mode)
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
 
-    def _require_issuer(self, caller: Caller) -> None:
+    def _require_issuer(self, caller: RemoteCaller) -> None:
         """The issuer's source addresses apply too. Otherwise a stolen key would work from anywhere, through a token."""
         if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
             raise Denied(
@@ -126,7 +128,7 @@ class Policy:
                 f"{caller.address}; get a token from an administrator, or from {caller.name}"
             )
 
-    def mirror_mode(self, mirror: Caller) -> Mode:
+    def mirror_mode(self, mirror: RemoteCaller) -> Mode:
         """The most that a mirror may do for its clients. Raises Denied if the caller is not a mirror."""
         for one in self.grants(mirror):  # sorted by role, so admin comes first
             if one.role in (Role.ADMIN, Role.MIRROR) and mirror.limit is None:
@@ -135,7 +137,7 @@ class Policy:
             f"{mirror.name or 'this client'} does not have the role mirror at the source; add it with `keelfs grant add`"
         )
 
-    def _why_not(self, caller: Caller, volume: str, path: bytes) -> str:
+    def _why_not(self, caller: RemoteCaller, volume: str, path: bytes) -> str:
         if not caller.name:
             return (
                 "this client has shown neither a KeelFS certificate nor a token; give --tls-cert and --tls-key, or --token-file"
@@ -147,7 +149,7 @@ class Policy:
                 return f"the grant of {caller.name} for {place} {why}; an administrator can replace it with `keelfs grant add`"
         return f"{caller.name} has no grant for {place}; an administrator can add one with `keelfs grant add`"
 
-    def note_refusal(self, caller: Caller, request: str, why: str) -> None:
+    def note_refusal(self, caller: RemoteCaller, request: str, why: str) -> None:
         """Count a refusal, and log it unless there have been too many in the last minute."""
         name = caller.name or UNKNOWN
         if name not in self.refusals and len(self.refusals) >= NAMES_COUNTED_MAX:

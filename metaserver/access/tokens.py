@@ -35,7 +35,7 @@ from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.errors import FsError
 from keelfs.core.naming import require_volume_name
-from keelfs.metaserver.access.caller import Caller, Token
+from keelfs.metaserver.access.caller import RemoteCaller, Token
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.tls import verified
@@ -119,19 +119,19 @@ def parse(text: str) -> Token:
     return Token(issuer, claims["label"], limit, claims["nbf"], expires_s, chain, attached)
 
 
-def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> Caller:
+def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float, *, volume: str) -> RemoteCaller:
     """Who shows this token from `address` to mount `volume`. `authorities`: the trusted CAs, as DER. Raises Denied."""
     digest = hashlib.sha256(text[: TOKEN_BYTES_MAX + 1].encode()).digest()  # `parse` refuses a longer text
     token = _IN_USE[digest] = _IN_USE.get(digest) or parse(text)
     issuer = "" if token.issuer == token.limit.name else token.issuer
-    bearer = Caller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token)
+    bearer = RemoteCaller(token.identity, address, token.expires_s, token.limit_in(volume), issuer=issuer, token=token)
     return _verified(_MOUNT, bearer, token.starts_s, token.chain, authorities, now_s)
 
 
-def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> Caller:
+def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> RemoteCaller:
     """The same for a login."""
     issuer, claims, expires_s, chain = _open(_LOGIN, text)
-    bearer = Caller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
+    bearer = RemoteCaller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
     return _verified(_LOGIN, bearer, claims["nbf"], chain, authorities, now_s)
 
 
@@ -160,7 +160,9 @@ def _open(kind: _Kind, text: str) -> _Opened:
     return _Opened(issuers[0].name, claims, min(claims["exp"], certified_s), chain)
 
 
-def _verified(kind: _Kind, bearer: Caller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float) -> Caller:
+def _verified(
+    kind: _Kind, bearer: RemoteCaller, starts_s: int, chain: _Chain, authorities: frozenset[bytes], now_s: float
+) -> RemoteCaller:
     """Check the CA and the time, and return the bearer with its certificate."""
     untimely = _untimely(kind, starts_s, bearer.expires_s, now_s)
     try:
@@ -169,7 +171,7 @@ def _verified(kind: _Kind, bearer: Caller, starts_s: int, chain: _Chain, authori
         untrusted = kind.invalid("this cluster does not trust the certificate of its issuer")
         raise Denied(untimely) if untimely else untrusted from error
     if untimely:
-        raise DeniedToken(untimely, Caller(bearer.identity, bearer.address))
+        raise DeniedToken(untimely, RemoteCaller(bearer.identity, bearer.address))
     return replace(bearer, certificate=certificate)
 
 

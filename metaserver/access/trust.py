@@ -10,7 +10,7 @@ from keelfs.base.log import get_logger
 from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
-    from keelfs.tls.contexts import Standing, TlsFiles
+    from keelfs.tls.contexts import CertificateStatus, TlsFiles
     from keelfs.tls.verified import Verified
 
 _log = get_logger(__name__)
@@ -23,7 +23,7 @@ class Trust:
         self._files = files
         self.clock = clock
         self._reminder = Reminder()
-        self.standing: Standing | None = None
+        self.standing: CertificateStatus | None = None
 
     def refresh(self) -> None:
         """Notice renewed files, and warn if this node's certificate expires soon."""

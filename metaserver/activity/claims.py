@@ -24,26 +24,26 @@ _FORMS: Final = {MARK: re.compile(_NAME), CLAIM_NAME: re.compile(_NAME + rb"/[a-
 _LEVELS_MAX: Final = 64
 
 
-class Mark(NamedTuple):
+class KubernetesMark(NamedTuple):
     """What is unknown is ""."""
 
     persistent_volume: str = ""
     claim: str = ""  # NAMESPACE/NAME
 
 
-def marked(txn: ReadTxn, directory: int) -> Mark:
+def marked(txn: ReadTxn, directory: int) -> KubernetesMark:
     """Of the top directory of a claim; empty for any other."""
 
     def read(name: bytes) -> str:
         value = txn.get(keys.xattr(directory, name)) or b""
         return value.decode() if _FORMS[name].fullmatch(value) else ""
 
-    return Mark(volume, read(CLAIM_NAME)) if (volume := read(MARK)) else Mark()
+    return KubernetesMark(volume, read(CLAIM_NAME)) if (volume := read(MARK)) else KubernetesMark()
 
 
-def containing(txn: ReadTxn, directory: int) -> Mark:
+def containing(txn: ReadTxn, directory: int) -> KubernetesMark:
     """The same for any directory of a claim. Claims do not nest, so a mark inside one is a copy."""
-    found = Mark()
+    found = KubernetesMark()
     with contextlib.suppress(CorruptState):  # it is gone, or damaged
         for ino, _ in islice(quotas.above(txn, directory), _LEVELS_MAX):
             if (mark := marked(txn, ino)).persistent_volume:

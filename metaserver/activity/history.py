@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import reads
-from keelfs.core.model import Settings, Volume
+from keelfs.core.model import StateSettings, Volume
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.node_time import NodeTime
@@ -51,17 +51,17 @@ _SAMPLE: Final = struct.Struct("<qQQ")
 _Key = tuple[int, int]  # a volume's number and creation time: a restored cluster may use a number again
 
 
-class Sample(NamedTuple):
+class UsageSample(NamedTuple):
     time_s: int
     bytes: int
     inodes: int
 
 
-def unpacked(packed: bytes) -> list[Sample]:
-    return list(map(Sample._make, _SAMPLE.iter_unpack(packed)))
+def unpacked(packed: bytes) -> list[UsageSample]:
+    return list(map(UsageSample._make, _SAMPLE.iter_unpack(packed)))
 
 
-def with_sample(packed: bytes, new: Sample) -> bytes:
+def with_sample(packed: bytes, new: UsageSample) -> bytes:
     """Append to packed samples. Of a run of equal ones, only the first and the last are kept."""
     last = unpacked(packed[-2 * _SAMPLE.size :])
     if last and last[-1].time_s >= new.time_s:  # the same second, or a restart has lost some steady time
@@ -73,15 +73,15 @@ def with_sample(packed: bytes, new: Sample) -> bytes:
     return packed + _SAMPLE.pack(*new)
 
 
-def _thinned(samples: Sequence[Sample], now_s: int) -> list[Sample]:
-    kept: dict[tuple[int, int], Sample] = {}
+def _thinned(samples: Sequence[UsageSample], now_s: int) -> list[UsageSample]:
+    kept: dict[tuple[int, int], UsageSample] = {}
     for one in samples:
         if step_s := next((step_s for age_s, step_s in _STEPS if now_s - one.time_s <= age_s), 0):
             kept.setdefault((step_s, one.time_s // step_s), one)
     return list(kept.values())
 
 
-def since(samples: Sequence[Sample], start_s: int) -> list[Sample]:
+def since(samples: Sequence[UsageSample], start_s: int) -> list[UsageSample]:
     """At most SHOWN_MAX samples from `start_s` on, with the newest. The one before them gives the usage at the start."""
     before, found = [one for one in samples if one.time_s < start_s], [one for one in samples if one.time_s >= start_s]
     if before and found and found[0].time_s > start_s:
@@ -92,7 +92,7 @@ def since(samples: Sequence[Sample], start_s: int) -> list[Sample]:
     return [found[0], *{(one.time_s - first_s) * (SHOWN_MAX - 2) // span_s: one for one in found[1:]}.values()]
 
 
-def full_in_s(samples: Sequence[Sample], settings: Settings) -> float | None:
+def full_in_s(samples: Sequence[UsageSample], settings: StateSettings) -> float | None:
     """Seconds until bytes or inodes reach the capacity, at the rate between the first and the last sample. None: never."""
     if not samples:
         return None
@@ -166,11 +166,11 @@ class UsageHistory:
     def _note(self, volume: Volume) -> bytes:
         key = (volume.id, volume.created_ns)
         if (usage := usage_of(self._txn, volume)) is not None:
-            new = Sample(self._time.steady_ns() // 10**9, *usage.used)
+            new = UsageSample(self._time.steady_ns() // 10**9, *usage.used)
             self._packed[key] = with_sample(self._packed.get(key, b""), new)
         return self._packed.get(key, b"")
 
-    def samples(self, volume: Volume) -> list[Sample]:
+    def samples(self, volume: Volume) -> list[UsageSample]:
         """Oldest first. The last one is taken now. With times of day."""
         shift_s = self._time.shift_s()
         return [one._replace(time_s=one.time_s + shift_s) for one in unpacked(self._note(volume))]

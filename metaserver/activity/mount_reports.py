@@ -68,7 +68,7 @@ class Moment(NamedTuple):
     cache_disks_full: int = 0
 
 
-class Sums(NamedTuple):
+class TallySummary(NamedTuple):
     """A Tally over `span_s` in a few numbers, by which thousands of mounts are sorted and judged."""
 
     span_s: float = 0.0
@@ -98,9 +98,9 @@ class Sums(NamedTuple):
         return self.cache_hits / accesses if accesses else None
 
 
-_NO_SUMS: Final = Sums()
+_NO_SUMS: Final = TallySummary()
 _NO_MOMENT: Final = Moment()
-_AT: Final = {name: at for at, name in enumerate(Sums._fields)}
+_AT: Final = {name: at for at, name in enumerate(TallySummary._fields)}
 _read_moment: Final = operator.attrgetter(*Moment._fields)
 
 
@@ -109,7 +109,7 @@ class _KeptReport(NamedTuple):
 
     at_s: float
     raw: bytes
-    sums: Sums
+    sums: TallySummary
 
 
 def mean_s(count: float, sum_s: float) -> float:
@@ -174,7 +174,7 @@ class MountReports:
             del marks[0]
         if now_s - marks[-1].at_s >= SLOT_S / 2:
             marks.append(newest)
-        self._recent = Sums._make(map(operator.sub, newest.sums, marks[0].sums))
+        self._recent = TallySummary._make(map(operator.sub, newest.sums, marks[0].sums))
         self.moment = Moment._make(
             [one[:TEXT_CHARS_MAX] if isinstance(one, str) else min(one, GAUGE_MAX) for one in _read_moment(report)]
         )
@@ -194,7 +194,7 @@ class MountReports:
                 return skipped
         return _KeptReport(now_s, raw, _NO_SUMS)
 
-    def recent(self, now_s: float) -> Sums:
+    def recent(self, now_s: float) -> TallySummary:
         """Of the window that ends with the newest report. Nothing if that is old."""
         return self._recent if self._newest is not None and now_s - self._newest.at_s < 2 * WINDOW_S else _NO_SUMS
 
@@ -238,7 +238,7 @@ def _grown(new: Latency, old: Latency, span_s: float) -> Durations | None:
     return Durations(counts, more_s) if 0 <= more_s <= _WAITING_MAX * span_s else None  # NaN fails the comparison
 
 
-def _plus(sums: Sums, grown: Tally, span_s: float) -> Sums:
+def _plus(sums: TallySummary, grown: Tally, span_s: float) -> TallySummary:
     values = list(sums)
     values[0] += span_s
     for (name, operation), durations in grown.durations.items():
@@ -247,4 +247,4 @@ def _plus(sums: Sums, grown: Tally, span_s: float) -> Sums:
             values[_AT[name] + 1] += durations.sum_s
     for (name, _), number in grown.numbers.items():
         values[_AT[name]] += number
-    return Sums._make(values)
+    return TallySummary._make(values)

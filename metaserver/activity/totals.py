@@ -18,7 +18,7 @@ OTHER: Final = "_other"
 
 
 @dataclass(slots=True)
-class Totals:
+class NodeTotals:
     """`requests`: of the leader, by operation. `mounts`: what they have reported, by the label of their volume."""
 
     requests: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))

@@ -184,7 +184,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for quota, name in quotas:
             is_directory = quota.kind == QUOTA_DIRECTORY
             paths = await self._paths([quota.number] if shows_names and is_directory else [])
-            mark = claims.marked(self._txn, quota.number) if is_directory else claims.Mark()
+            mark = claims.marked(self._txn, quota.number) if is_directory else claims.KubernetesMark()
             found.append(hints.about_quota(name, quota, paths.get(quota.number, b""), mark))
         return found
 

@@ -40,7 +40,7 @@ from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.admin.dumps import Dumps
 from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.move_admin import MoveAdmin
-from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.backup.volume_backups import WAIT_S
 from keelfs.metaserver.errors import AdminError
@@ -289,7 +289,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         done = await snapshot_admin.restore(self._resources, request.volume, request.path, request.request)
         return admin_pb2.SnapshotsReply(response=done)
 
-    async def _directory_of(self, request: admin_pb2.SnapshotsRequest, call: Call) -> tuple[Inode, Scope | None]:
+    async def _directory_of(self, request: admin_pb2.SnapshotsRequest, call: Call) -> tuple[Inode, GrantScope | None]:
         await self._reported(request.volume, call)
         return self._seen(admin_pb2.InodeInfoRequest(volume=request.volume, path=request.path), call)
 
@@ -349,7 +349,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             if shown := page if call.tenant is None else call.tenant.accounts(volume.name, page):
                 yield admin_pb2.QuotaPage(quotas=await self._quotas(volume, shown, call))
 
-    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.Account], call: Call) -> list[admin_pb2.Quota]:
+    async def _quotas(self, volume: Volume, accounts: list[quota_accounts.OwnedAccount], call: Call) -> list[admin_pb2.Quota]:
         found = await quota_accounts.with_paths(self._txn, volume, accounts, self._resources.time.steady_ns(), call.entries_max)
         for quota in found:
             quota.since_ns = self._resources.time.shown_ns(quota.since_ns)
@@ -369,7 +369,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         reply.total_only = hides
         return reply
 
-    def _account(self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool) -> tuple[Volume, quota_accounts.Account]:
+    def _account(
+        self, whose: admin_pb2.QuotaRequest, call: Call, *, changes: bool
+    ) -> tuple[Volume, quota_accounts.OwnedAccount]:
         number = whose.number if call.tenant is None else call.tenant.account(whose, changes=changes)
         volume = self._find(whose.volume)
         if whose.kind == ops.QUOTA_DIRECTORY and not number:
@@ -451,7 +453,9 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         inode, scope = self._seen(request, call)
         return await inode_info.described(self._txn, inode, leader_state, scope)
 
-    def _seen(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call) -> tuple[Inode, Scope | None]:
+    def _seen(
+        self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call
+    ) -> tuple[Inode, GrantScope | None]:
         """The inode that a request names and, for a tenant, the grant that shows it."""
         if call.tenant is None:
             return self._inode(request), None

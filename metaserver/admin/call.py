@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from keelfs.core.access.grant import Grant, Role
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
@@ -21,7 +21,7 @@ POLLING_ENTRIES: Final = 20_000
 class Call:
     """An authorized call. Handlers get it in place of gRPC's context, whose `abort` and `write` it has."""
 
-    caller: Caller
+    caller: RemoteCaller
     grants: tuple[Grant, ...]  # under which it runs
     tenant: Tenant | None  # if these are mount grants: the handler must confine the call with it
     abort: Callable[..., Awaitable[Any]]
@@ -47,8 +47,8 @@ class Call:
         return [] if self.tenant is None else [one.subtree.top for one in self.tenant.scopes(volume)]
 
 
-class Connection(NamedTuple):
+class AdminConnection(NamedTuple):
     """A client's connection."""
 
-    caller: Caller
+    caller: RemoteCaller
     close: Callable[[], None]

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.core.access.grant import NODE, Grant, Mode, Role
 from keelfs.core.errors import FsError
 from keelfs.core.settings import parse_object
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.protos import admin_pb2, changelog_pb2
 
@@ -20,7 +20,7 @@ _SCHEDULE: Final = frozenset({"backup_interval_s", "backup_count"})
 _HIDDEN: Final = "(shown to administrators)"
 
 
-class Rule(NamedTuple):
+class CallRule(NamedTuple):
     roles: tuple[Role, ...] = ()  # besides admin; the first one that the caller has applies
     check: Callable[[Grant, Any], None] | None = None  # of these roles' requests; raises Denied
     hide: Callable[[Any], None] | None = None  # removes file names from the reply to an operator
@@ -50,7 +50,7 @@ def authorize(method: str, name: str, grants: Sequence[Grant], request: object) 
     )
 
 
-def authorize_visit(method: str, visitor: Caller) -> None:
+def authorize_visit(method: str, visitor: RemoteCaller) -> None:
     """Check that a login is good for this call at all. Raises Denied."""
     if method not in VISITS | ACTIONS:
         raise Denied(f"a login is not valid for {method}, because no dashboard makes that call")
@@ -105,58 +105,62 @@ def _hide_in_mirror(reply: changelog_pb2.MirrorStatusReply) -> None:
     reply.only[:] = [f"{one.partition('/')[0]}/..." if "/" in one else one for one in reply.only]
 
 
-def _rows(service: str, methods: str, rule: Rule) -> dict[str, Rule]:
+def _rows(service: str, methods: str, rule: CallRule) -> dict[str, CallRule]:
     return {f"{service}.{method}": rule for method in methods.split()}
 
 
 _OPERATOR, _MIRROR, _MOUNT = (Role.OPERATOR,), (Role.MIRROR,), (Role.MOUNT,)
 
-RULES: Final[dict[str, Rule]] = {
-    **_rows("Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", Rule(logged=True, shows=True)),
-    **_rows("Admin", "CreateVolume Repair Finalize", Rule(logged=True)),
-    **_rows("Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", Rule(logged=True)),
-    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups", Rule()),
-    **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", Rule(logged=True)),
-    "Admin.ListGroups": Rule(_MIRROR + _OPERATOR),
-    "Admin.SetGroup": Rule(logged=True),
-    **_rows("Admin", "MoveVolume MoveStep Introduce", Rule()),
-    **_rows("Admin", "ReadCatalog SetPlace", Rule()),
-    "Admin.ListGrants": Rule(exempt=lambda name, request: bool(request.name == name)),
-    "Admin.OwnGrants": Rule(_MIRROR + _OPERATOR + _MOUNT),
-    "Admin.Status": Rule(_OPERATOR, hide=_hide_in_status),
-    **_rows("Admin", "Checkpoint MarkDigest Digest", Rule(_OPERATOR)),
-    "Admin.RunBackup": Rule(_OPERATOR, logged=True),
-    "Admin.SetVolume": Rule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
-    "Admin.Members": Rule(_MIRROR + _OPERATOR),
-    "Admin.GetVolume": Rule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
-    "Admin.ListVolumes": Rule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
-    "Admin.SaveImage": Rule(_MIRROR, logged=True),
-    "Admin.InodeInfo": Rule(_MIRROR + _MOUNT),
-    **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", Rule(_MOUNT)),
-    **_rows("Admin", "RemoveTree ChangeSnapshots", Rule(_MOUNT, shows=True)),
-    **_rows("Activity", "Overview Mounts History Timeline NearlyFull", Rule(_OPERATOR)),  # an operator gets no paths
-    "Changelog.Follow": Rule(_MIRROR),
-    "Changelog.Watch": Rule(_MOUNT),
-    "Changelog.Stat": Rule(_MIRROR + _OPERATOR + _MOUNT),
-    **_rows("Mirror", "Promote SetStore", Rule(logged=True)),
-    **_rows("Mirror", "Arrived Copied", Rule()),
-    "Mirror.Status": Rule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
-    "Mirror.List": Rule(_OPERATOR),
-    "Mirror.Report": Rule(_MIRROR),
-    **_rows("Mirror", "Replace Follow Forget", Rule(_MIRROR, _may_be_promoted, logged=True)),
+RULES: Final[dict[str, CallRule]] = {
+    **_rows(
+        "Admin", "DestroyVolume Restore RestoreSnapshot SetJunction AddGrant RevokeGrant", CallRule(logged=True, shows=True)
+    ),
+    **_rows("Admin", "CreateVolume Repair Finalize", CallRule(logged=True)),
+    **_rows(
+        "Admin", "Dump BeginLoad FinishLoad AddMember PromoteMember RemoveMember TransferLeadership", CallRule(logged=True)
+    ),
+    **_rows("Admin", "ListTrash RecentTrash SlicesInUse LoadNodes NoteStall KeptForBackups", CallRule()),
+    **_rows("Admin", "SetBackups GetBackups DeleteBackup NoteRehearsal", CallRule(logged=True)),
+    "Admin.ListGroups": CallRule(_MIRROR + _OPERATOR),
+    "Admin.SetGroup": CallRule(logged=True),
+    **_rows("Admin", "MoveVolume MoveStep Introduce", CallRule()),
+    **_rows("Admin", "ReadCatalog SetPlace", CallRule()),
+    "Admin.ListGrants": CallRule(exempt=lambda name, request: bool(request.name == name)),
+    "Admin.OwnGrants": CallRule(_MIRROR + _OPERATOR + _MOUNT),
+    "Admin.Status": CallRule(_OPERATOR, hide=_hide_in_status),
+    **_rows("Admin", "Checkpoint MarkDigest Digest", CallRule(_OPERATOR)),
+    "Admin.RunBackup": CallRule(_OPERATOR, logged=True),
+    "Admin.SetVolume": CallRule(_OPERATOR, _only_schedule, _hide_in_volumes, logged=True, shows=True),
+    "Admin.Members": CallRule(_MIRROR + _OPERATOR),
+    "Admin.GetVolume": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_volumes),
+    "Admin.ListVolumes": CallRule(_MIRROR + _OPERATOR, hide=lambda reply: _hide_in_volumes(*reply.volumes)),
+    "Admin.SaveImage": CallRule(_MIRROR, logged=True),
+    "Admin.InodeInfo": CallRule(_MIRROR + _MOUNT),
+    **_rows("Admin", "Summary ListJunctions GetQuota ListQuotas ReadSnapshots SetQuota", CallRule(_MOUNT)),
+    **_rows("Admin", "RemoveTree ChangeSnapshots", CallRule(_MOUNT, shows=True)),
+    **_rows("Activity", "Overview Mounts History Timeline NearlyFull", CallRule(_OPERATOR)),  # an operator gets no paths
+    "Changelog.Follow": CallRule(_MIRROR),
+    "Changelog.Watch": CallRule(_MOUNT),
+    "Changelog.Stat": CallRule(_MIRROR + _OPERATOR + _MOUNT),
+    **_rows("Mirror", "Promote SetStore", CallRule(logged=True)),
+    **_rows("Mirror", "Arrived Copied", CallRule()),
+    "Mirror.Status": CallRule(_MIRROR + _OPERATOR, hide=_hide_in_mirror),
+    "Mirror.List": CallRule(_OPERATOR),
+    "Mirror.Report": CallRule(_MIRROR),
+    **_rows("Mirror", "Replace Follow Forget", CallRule(_MIRROR, _may_be_promoted, logged=True)),
     # A replaced source must learn of its successor even if its grants were revoked. Otherwise both would accept writes.
-    "Mirror.Standing": Rule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
-    **_rows("Health", "Check Watch", Rule(_MIRROR + _OPERATOR + _MOUNT)),
-    "ServerReflection.ServerReflectionInfo": Rule(_OPERATOR),
+    "Mirror.Standing": CallRule(_MIRROR, exempt=lambda name, _: name.startswith(NODE)),
+    **_rows("Health", "Check Watch", CallRule(_MIRROR + _OPERATOR + _MOUNT)),
+    "ServerReflection.ServerReflectionInfo": CallRule(_OPERATOR),
 }
 
 #: The calls that the first Raft group answers.
 OF_CATALOG: Final = frozenset(
-    _rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace SetBackups", Rule())
+    _rows("Admin", "AddGrant RevokeGrant ListGroups SetGroup ReadCatalog SetPlace SetBackups", CallRule())
 )
 #: Besides streams, these read a volume for long, and change nothing.
-LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", Rule()))
-_OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", Rule()))
+LONG_READS: Final = frozenset(_rows("Admin", "Summary RecentTrash ReadSnapshots InodeInfo", CallRule()))
+_OF_VOLUME: Final = frozenset(_rows("Admin", "GetVolume SetVolume DestroyVolume", CallRule()))
 
 #: The calls that a dashboard may make for a visitor: for its pages, and for its actions.
 VISITS: Final = frozenset(

@@ -22,10 +22,10 @@ from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.operations import OPERATIONS, changes_that
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.changelog.path_history import PathHistory
-from keelfs.metaserver.changelog.paths import NOWHERE, Paths, Trail
+from keelfs.metaserver.changelog.paths import NOWHERE, PastPaths, Trail
 from keelfs.protos import changelog_pb2, meta_pb2, raft_pb2, wide_times
 
 #: Shown elsewhere in a Change, or internal.
@@ -43,14 +43,14 @@ _HOUSEKEEPING: Final = frozenset(kind for kind, op in OPERATIONS.items() if not 
 _REMOVING: Final = changes_that(Does.REMOVE_NAME) - changes_that(Does.ADD_NAME)
 
 
-class Wanted(NamedTuple):
+class ChangeFilter(NamedTuple):
     """The changes that a reader asked for. `volume`: 0 means all. `below`: an inode that must be changed or contain the change;
     0 means anywhere. `scope`: the mount grant that confines the reader."""
 
     volume: int = 0
     below: int = 0
     done: bool = False
-    scope: Scope | None = None
+    scope: GrantScope | None = None
 
 
 class _Part(NamedTuple):
@@ -64,7 +64,7 @@ class _Part(NamedTuple):
 class Describer:
     """Describes records for one reader."""
 
-    def __init__(self, txn: ReadTxn, history: PathHistory, paths: Paths, wanted: Wanted) -> None:
+    def __init__(self, txn: ReadTxn, history: PathHistory, paths: PastPaths, wanted: ChangeFilter) -> None:
         self._txn = txn
         self._history = history
         self._paths = paths
@@ -174,7 +174,7 @@ class Describer:
         return name
 
 
-def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: Scope) -> changelog_pb2.Change | None:
+def _confined(change: changelog_pb2.Change, one: Trail, other: Trail, scope: GrantScope) -> changelog_pb2.Change | None:
     """The part of a change that happened inside a mount grant's directory."""
     if not scope.shows(one):
         if not scope.shows(other):

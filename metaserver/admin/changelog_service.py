@@ -18,11 +18,11 @@ from keelfs.core.cluster import mirror, moves
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.base_service import AdminPortService, answering, streaming
 from keelfs.metaserver.admin.call import Call
-from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.changelog.block import Damaged
-from keelfs.metaserver.changelog.log import Changelog, OtherHistory, Piece
-from keelfs.metaserver.changelog.paths import Paths
+from keelfs.metaserver.changelog.log import Changelog, OtherHistory, RecordBatch
+from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.changelog.segments import Trimmed
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.leader.leadership import Leadership
@@ -111,7 +111,7 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             await self._reported(request.volume, call)
         wanted = await self._wanted(request) if call.tenant is None else _wanted_by(call.tenant, request)
         await self._require_own_position(request, wanted.volume, log)
-        describer = Describer(self._txn, log.history, Paths(self._txn, log.history, call.entries_max), wanted)
+        describer = Describer(self._txn, log.history, PastPaths(self._txn, log.history, call.entries_max), wanted)
         after, digest = (log.last.index, log.last.digest) if request.now else (request.after, request.digest)
         yield self._changes([], after, digest)  # tells the reader the position from which it gets every change
         until = min(request.until or log.last.index, log.last.index) if request.once else None
@@ -153,12 +153,12 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
     def _changes(self, found: list[changelog_pb2.Change], index: int, digest: bytes) -> changelog_pb2.Changes:
         return changelog_pb2.Changes(changes=found, index=index, digest=digest, now_ns=machine.last_time(self._txn))
 
-    async def _wanted(self, request: changelog_pb2.WatchRequest) -> Wanted:
+    async def _wanted(self, request: changelog_pb2.WatchRequest) -> ChangeFilter:
         """The filter for a request. Raises AdminError, FsError, ReplicationError."""
         if not request.volume:
             if request.path:
                 raise AdminError(errno.EINVAL, "no-volume", "a path needs a volume")
-            return Wanted(done=request.done)
+            return ChangeFilter(done=request.done)
         try:
             volume = self._find(request.volume)
         except AdminError:
@@ -168,9 +168,9 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
         if len(path) > wire.PATH_BYTES_MAX:
             raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
         below = reads.at_path(self._txn, volume.root, path).ino if path else 0
-        return Wanted(volume.id, below, request.done)
+        return ChangeFilter(volume.id, below, request.done)
 
-    async def _pieces(self, after: int, digest: bytes, reserved: int = 0) -> AsyncGenerator[Piece | None, None]:
+    async def _pieces(self, after: int, digest: bytes, reserved: int = 0) -> AsyncGenerator[RecordBatch | None, None]:
         """The records after `after`, without end; None at intervals when there are no new ones. Raises AdminError."""
         log = self._log()
         if self._readers >= READERS_MAX - reserved:
@@ -193,15 +193,15 @@ class ChangelogService(AdminPortService, changelog_pb2_grpc.ChangelogServicer):
             self._readers -= 1
 
 
-def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> Wanted:
+def _wanted_by(tenant: Tenant, request: changelog_pb2.WatchRequest) -> ChangeFilter:
     """The filter for a caller with mount grants. Raises Denied, FsError."""
     below, scope = tenant.find(request.volume, request.path)
     if scope.limits_users:
         raise Denied("a grant for certain users may not read changes, because the changelog ignores permissions")
-    return Wanted(below.volume, below.ino, request.done, scope)
+    return ChangeFilter(below.volume, below.ino, request.done, scope)
 
 
-async def _read(log: Changelog, after: int, digest: bytes) -> Piece | None:
+async def _read(log: Changelog, after: int, digest: bytes) -> RecordBatch | None:
     try:
         return await log.read(after, digest)
     except Trimmed as error:

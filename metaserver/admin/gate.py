@@ -26,10 +26,10 @@ from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.admin.base_service import AdminPortService, abort
-from keelfs.metaserver.admin.call import Call, Connection
+from keelfs.metaserver.admin.call import AdminConnection, Call
 from keelfs.metaserver.admin.call_rules import LONG_READS, OF_CATALOG, RULES, VISITS, authorize, authorize_visit, volume_named
 from keelfs.metaserver.admin.tenant import Tenant
 from keelfs.metaserver.errors import AdminError
@@ -56,7 +56,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
-        self.connections: Final[dict[str, Connection]] = {}
+        self.connections: Final[dict[str, AdminConnection]] = {}
         self._policy = resources.policy
         self._running: Counter[str] = Counter()  # by name
 
@@ -147,7 +147,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             if (move := moves.find(self._txn, volume)).moves != count:
                 raise referrals.for_call(self._resources, move.group)
 
-    def _visitor(self, dashboard: Caller, address: str, login: str) -> Caller:
+    def _visitor(self, dashboard: RemoteCaller, address: str, login: str) -> RemoteCaller:
         """Raises Denied, AdminError."""
         if dashboard.insecure:
             return replace(dashboard, address=address, dashboard=dashboard)
@@ -161,11 +161,11 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         visitor = self._policy.verified(tokens.verify_login, login, address)
         return replace(visitor, dashboard=dashboard)
 
-    def is_trusted(self, caller: Caller) -> bool:
+    def is_trusted(self, caller: RemoteCaller) -> bool:
         """Whether the caller is an administrator or a mirror, which may have many and large calls."""
         return any(one.role in (Role.ADMIN, Role.MIRROR) for one in self._policy.grants(caller))
 
-    def _count(self, caller: Caller, ending: contextlib.ExitStack) -> None:
+    def _count(self, caller: RemoteCaller, ending: contextlib.ExitStack) -> None:
         if self.is_trusted(caller):
             return
         if self._running[caller.name] >= CALLS_PER_NAME_MAX:
@@ -174,7 +174,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         self._running[caller.name] += 1
         ending.callback(self._running.subtract, [caller.name])
 
-    async def _authorize(self, method: str, caller: Caller, request: object) -> tuple[Grant, ...]:
+    async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
         """Raises Denied, or AdminError if this node cannot tell."""
         with contextlib.suppress(Denied):
             grants = authorize(method, caller.name, self._policy.grants(caller), request)
@@ -190,7 +190,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
             raise AdminError(errno.EAGAIN, "grants-unknown", message) from error
         return authorize(method, caller.name, self._policy.grants(caller), request)
 
-    async def _review(self, method: str, request: object, call: Call, connection: Connection) -> None:
+    async def _review(self, method: str, request: object, call: Call, connection: AdminConnection) -> None:
         """Runs as long as a stream does."""
         caller = call.caller
         while set(call.grants) <= set(grants := self._policy.grants(caller)):  # noqa: ASYNC110  # grants also expire

@@ -14,7 +14,7 @@ from keelfs.core.access import grant_table
 from keelfs.core.access.grant import ALL_VOLUMES, NODE, Grant, Role
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import FsError
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.admin import status
 from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
@@ -51,7 +51,7 @@ class GrantAdmin(AdminPortService):
         if not request.name:
             return admin_pb2.ListGrantsReply(grants_json=map(grants.encode, grant_table.every(self._txn)))
         leader_state = self._leader_state()
-        own = [one for one in leader_state.sessions if Caller(one.identity).name == request.name]
+        own = [one for one in leader_state.sessions if RemoteCaller(one.identity).name == request.name]
         return admin_pb2.ListGrantsReply(
             grants_json=map(grants.encode, grant_table.of_name(self._txn, request.name)),
             sessions=[one async for one in status.sessions(self._txn, leader_state, own)],

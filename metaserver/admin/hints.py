@@ -10,11 +10,11 @@ from typing import Final, Generic, NamedTuple, TypeVar
 
 from keelfs.core.entry import QUOTA_DIRECTORY, QUOTA_GROUP, QUOTA_USER
 from keelfs.core.space.quotas import NEARLY_FULL
-from keelfs.metaserver.activity.claims import Mark
-from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, Sums, mean_s
+from keelfs.metaserver.activity.claims import KubernetesMark
+from keelfs.metaserver.activity.mount_reports import TEXT_CHARS_MAX, WINDOW_S, Moment, TallySummary, mean_s
 from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.metaserver.lease.table import SLOW_RECALL_S
-from keelfs.metaserver.serving.leader_activity import Load
+from keelfs.metaserver.serving.leader_activity import ProcessLoad
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos.activity_pb2 import Directory, Hint
 
@@ -33,7 +33,7 @@ class Seen(NamedTuple):
 
     session: LiveSession
     moment: Moment
-    recent: Sums
+    recent: TallySummary
     now_s: float
     version: str
     ttl_s: float
@@ -51,7 +51,7 @@ class Seen(NamedTuple):
 
 
 class Leader(NamedTuple):
-    load: Load
+    load: ProcessLoad
     sessions: int
     sessions_max: int
     statistics: bool
@@ -209,7 +209,7 @@ CAUSES: Final = (
 )
 
 
-class Finding(NamedTuple):
+class RuleMatch(NamedTuple):
     """A rule that applies to a mount."""
 
     rule: HintRule[Seen]
@@ -217,18 +217,18 @@ class Finding(NamedTuple):
     seen: Seen
 
 
-def findings(seen: Seen) -> list[Finding]:
-    return [Finding(rule, value, seen) for rule in MOUNT_RULES if (value := rule.measure(seen)) >= rule.limit]
+def findings(seen: Seen) -> list[RuleMatch]:
+    return [RuleMatch(rule, value, seen) for rule in MOUNT_RULES if (value := rule.measure(seen)) >= rule.limit]
 
 
-def about_mount(found: Finding, volume: str, subject: str = "This mount", others: int = 0) -> Hint:
+def about_mount(found: RuleMatch, volume: str, subject: str = "This mount", others: int = 0) -> Hint:
     rule, value, seen = found
     more = f" The same is true of {others} other mounts." if others else ""
     text = f"{subject} {rule.text.format(value=value, it=seen)}.{more}"
     return Hint(cause=rule.cause, text=text, advice=rule.advice, session=seen.session.id, volume=volume)
 
 
-def about_mounts(found: Sequence[Finding], volume_name: Callable[[int], str]) -> Iterator[Hint]:
+def about_mounts(found: Sequence[RuleMatch], volume_name: Callable[[int], str]) -> Iterator[Hint]:
     """For each cause a few mounts, or the worst of many."""
     for rule in MOUNT_RULES:
         same = sorted([one for one in found if one.rule is rule], key=lambda one: one.value, reverse=True)
@@ -274,7 +274,7 @@ def about_capacity(volume: str, ratio: float) -> Hint:
     return Hint(cause="volume-nearly-full", text=f"The volume {volume} is {ratio:.0%} full.", advice=advice, volume=volume)
 
 
-def about_quota(volume: str, fullest: Fullest, path: bytes, mark: Mark) -> Hint:
+def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark) -> Hint:
     """`mark`: of the claim of Kubernetes whose size the quota is, if any."""
     (ratio, kind, number), (persistent_volume, claim) = fullest, mark
     who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]

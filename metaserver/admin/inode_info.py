@@ -12,7 +12,7 @@ from keelfs.core.inode.permission import READ
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, Volume
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.settings import block_bytes, has_sources
 from keelfs.protocol import wire
@@ -26,7 +26,7 @@ PATHS_BYTES_MAX: Final = 1 << 20
 
 
 async def described(
-    txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: Scope | None
+    txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: GrantScope | None
 ) -> admin_pb2.InodeInfoReply:
     """With `scope`, only what that mount grant may see."""
     reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=reads.listxattr(txn, inode.ino))
@@ -52,7 +52,7 @@ async def described(
     return reply
 
 
-async def _paths(txn: ReadTxn, ino: int, scope: Scope | None) -> list[bytes]:
+async def _paths(txn: ReadTxn, ino: int, scope: GrantScope | None) -> list[bytes]:
     found: list[bytes] = []
     async for path in paced(inode_paths.search(txn, ino, PATHS_SHOWN_MAX)):
         if path is not None and (scope is None or scope.lists(path)):

@@ -15,7 +15,7 @@ from keelfs.core.inode import junctions
 from keelfs.core.model import Volume
 from keelfs.core.space import quotas
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.metaserver.replica.writes import Writes
@@ -62,7 +62,9 @@ async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str
                 await asyncio.sleep(0)
 
 
-async def described(txn: ReadTxn, volume: int, top: int, scope: Scope | None) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
+async def described(
+    txn: ReadTxn, volume: int, top: int, scope: GrantScope | None
+) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
     """The same with paths. A tenant gets only those that its users could find."""
     found = [one async for one in below(txn, volume, top)]
     paths = await DirectoryPaths(txn).of(ino for _, ino in found)

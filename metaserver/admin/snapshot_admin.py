@@ -24,7 +24,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver import child_process
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.admin.tenant import Scope
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.resources import ServerResources
@@ -37,7 +37,7 @@ _READS: Final = ("list_snapshots", "list_changed", "getattr", "readdir")
 _ENTRIES_MAX: Final = 128
 
 
-def read(txn: ReadTxn, scope: Scope | None, encoded: bytes) -> pb.Response:
+def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
     """Answer what a list or a diff asks. Raises FsError."""
     shown, response = WithSnapshots(txn), pb.Response()
     (request, kind), guard = _decoded(encoded, _READS), _guard(shown, scope)
@@ -58,7 +58,7 @@ def read(txn: ReadTxn, scope: Scope | None, encoded: bytes) -> pb.Response:
 
 
 async def change(
-    txn: ReadTxn, leader_state: LeaderState, directory: Inode, scope: Scope | None, encoded: bytes, by: str
+    txn: ReadTxn, leader_state: LeaderState, directory: Inode, scope: GrantScope | None, encoded: bytes, by: str
 ) -> pb.Response:
     """Create or delete a snapshot of this directory: as root, or as its owner if a grant excludes root. Raises FsError."""
     request, kind = _decoded(encoded, ("create_snapshot", "delete_snapshot"))
@@ -104,7 +104,7 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
     return request, kind
 
 
-def _guard(shown: WithSnapshots, scope: Scope | None) -> Guard | None:
+def _guard(shown: WithSnapshots, scope: GrantScope | None) -> Guard | None:
     """None for an administrator. Unlike its mounts, a plain grant gets a guard here: no session keeps it in its volume."""
     if scope is None:
         return None

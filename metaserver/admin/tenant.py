@@ -18,17 +18,17 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import EXEC, READ
 from keelfs.core.model import Inode
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.changelog.paths import Trail
-from keelfs.metaserver.replica.quota_accounts import Account
+from keelfs.metaserver.replica.quota_accounts import OwnedAccount
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class GrantScope:
     """A mount grant, and its directory in one volume."""
 
     txn: ReadTxn
@@ -57,7 +57,7 @@ class Scope:
 
     def is_own(self, identity: str) -> bool:
         """Whether the identity is the caller, or one of its tokens."""
-        return Caller(identity).name == self.grant.name
+        return RemoteCaller(identity).name == self.grant.name
 
     def shows(self, trail: Trail) -> bool:
         """Whether a place in the changelog was inside at its time."""
@@ -91,14 +91,14 @@ class Tenant:
     name: str
     grants: tuple[Grant, ...]
 
-    def scopes(self, volume: str) -> list[Scope]:
+    def scopes(self, volume: str) -> list[GrantScope]:
         """The grants whose directories exist in the volume, the longest path first. Valid for one state only."""
         grants = self._with(f"for volume {volume[:80]!r}", lambda one: one.volume in (volume, ALL_VOLUMES)).grants
         tops = {grant: _top(self.txn, volume, grant) for grant in grants}
-        found = [Scope(self.txn, one, volume, Subtree(self.txn, one, top)) for one, top in tops.items() if top is not None]
+        found = [GrantScope(self.txn, one, volume, Subtree(self.txn, one, top)) for one, top in tops.items() if top is not None]
         return sorted(found, key=lambda one: (-len(one.grant.path), one.grant.volume != volume))
 
-    def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, Scope]:
+    def find(self, volume: str, path: bytes, ino: int = 0) -> tuple[Inode, GrantScope]:
         """An inode by number, or else by path."""
         if len(path) > wire.PATH_BYTES_MAX:
             raise FsError(errno.ENAMETOOLONG, f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
@@ -126,7 +126,7 @@ class Tenant:
             raise Denied(f"{self.name} needs a read-write grant with --quotas for a directory above this one")
         return inode.ino
 
-    def accounts(self, volume: str, accounts: list[Account]) -> list[Account]:
+    def accounts(self, volume: str, accounts: list[OwnedAccount]) -> list[OwnedAccount]:
         """Those that a list of quotas may include."""
         subtrees = [one.subtree for one in self.scopes(volume)]
         if any(subtree.is_whole for subtree in subtrees):

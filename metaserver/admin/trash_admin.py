@@ -17,7 +17,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.footprint import find
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.model import NAME_MAX, Ino, Volume
-from keelfs.core.reads import DirEntry
+from keelfs.core.reads import ListingEntry
 from keelfs.core.space import quotas
 from keelfs.core.tree import trash
 from keelfs.core.txn import ReadTxn
@@ -122,7 +122,7 @@ async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashP
                 await asyncio.sleep(0)
 
 
-def _entries(txn: ReadTxn, directory: int) -> Iterator[DirEntry]:
+def _entries(txn: ReadTxn, directory: int) -> Iterator[ListingEntry]:
     """Of a directory of the trash itself. Each page is read at once, so the state may change between two entries."""
     after = 0
     while after >= 0:
@@ -130,7 +130,7 @@ def _entries(txn: ReadTxn, directory: int) -> Iterator[DirEntry]:
         yield from entries
 
 
-def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[list[DirEntry], int]:
+def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[list[ListingEntry], int]:
     """Entries, and where to go on; -1: that was all."""
     try:
         page = reads.readdir(txn, directory, after, limit, attrs=True)
@@ -139,7 +139,7 @@ def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[
     return page.entries, -1 if page.eof else page.entries[-1].cookie
 
 
-def _trashed(txn: ReadTxn, entry: DirEntry) -> admin_pb2.Trashed:
+def _trashed(txn: ReadTxn, entry: ListingEntry) -> admin_pb2.Trashed:
     assert entry.inode is not None
     parent, name = trash.origin_of(entry.name, txn.get(keys.xattr(entry.dentry.ino, trash.FULL_NAME)))
     return admin_pb2.Trashed(

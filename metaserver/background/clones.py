@@ -57,7 +57,7 @@ RETRY_S: Final = 1.0
 _Key = tuple[int, int]
 
 
-class Progress(NamedTuple):
+class CloneCounts(NamedTuple):
     """How many names are copied, and how many there are in total."""
 
     done: int
@@ -89,7 +89,7 @@ class _Clone:
         self.request = request
         self.volume = volume
         self.waiting = [done]
-        self.progress = Progress(0, 0)
+        self.progress = CloneCounts(0, 0)
         self.answered = self.cancelled = False
         self.task: asyncio.Task[None] | None = None
 
@@ -138,10 +138,10 @@ class Clones:
     def is_running(self, session: int, seq: int) -> bool:
         return (session, seq) in self._under_way
 
-    def progress(self, session: int, seq: int) -> Progress:
+    def progress(self, session: int, seq: int) -> CloneCounts:
         """The progress of a clone; (0, 0) if there is none."""
         clone = self._under_way.get((session, seq))
-        return clone.progress if clone is not None else Progress(0, 0)
+        return clone.progress if clone is not None else CloneCounts(0, 0)
 
     def drop_session(self, session: LiveSession) -> None:
         """Cancel the clones of a session that has ended."""
@@ -254,7 +254,7 @@ class Clones:
 
     async def _copy(self, clone: _Clone, source: _Source, cred: ops.Cred) -> None:
         cost = clone_admission.cost_of_copy(source.view, source.top())
-        clone.progress = Progress(0, cost.files + cost.dirs)
+        clone.progress = CloneCounts(0, cost.files + cost.dirs)
         walk, used = source.pieces(cred), 0
         while batch := _next_step(walk):
             if clone.cancelled:

@@ -87,7 +87,7 @@ def _any_ratio(held: KeptAccount) -> float | None:
     return _ratio((held.bytes, limits.bytes or limits.soft_bytes), inodes)
 
 
-def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.Account) -> bool:
+def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.OwnedAccount) -> bool:
     """Whether this is a nearly full directory of a removed tree, which keeps its quotas although nobody writes to it."""
     if account.kind != QUOTA_DIRECTORY or (_any_ratio(account.held) or 0.0) < NEARLY_FULL:
         return False
@@ -98,7 +98,7 @@ def _is_false_alarm(txn: ReadTxn, volume: Volume, account: quota_accounts.Accoun
     return not held.parent and top != volume.root
 
 
-def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.Account]) -> None:
+def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts.OwnedAccount]) -> None:
     for kind, number, held in accounts:
         if (ratio := _any_ratio(held)) is not None and (kind not in fullest or ratio > fullest[kind].ratio):
             fullest[kind] = Fullest(ratio, kind, number)

@@ -34,19 +34,19 @@ PERIODS: Final = {
 }
 
 
-class Plan(NamedTuple):
+class SchedulePlan(NamedTuple):
     """`create`: a name for each period that is due. `delete`: numbers of snapshots."""
 
     create: dict[str, bytes]
     delete: list[int]
 
 
-def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, steady_ns: int) -> Plan:
+def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, steady_ns: int) -> SchedulePlan:
     """`keep`: how many snapshots of each period; a period with none is left alone. `existing`: all snapshots of the directory,
     the oldest first.
 
     A snapshot is deleted only when its successors exist, so a schedule that cannot create loses nothing."""
-    result, taken = Plan({}, []), {one.name for one in existing}
+    result, taken = SchedulePlan({}, []), {one.name for one in existing}
     for period, (length_ns, _, _) in PERIODS.items():
         if not (kept := keep.get(period, 0)):
             continue

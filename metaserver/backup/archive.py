@@ -85,7 +85,7 @@ class Base(NamedTuple):
         return f"{self.group}/{self.timeline}/{self.at:020}_{self.nonce}"
 
 
-class Segment(NamedTuple):
+class ArchiveSegment(NamedTuple):
     """The records after one index, up to another. Those of two leaders may overlap."""
 
     timeline: str
@@ -144,7 +144,7 @@ def _short(cluster_id: str) -> str:
     return f"{zlib.crc32(cluster_id.encode()):08x}"
 
 
-def chain(after: int, segments: Iterable[Segment]) -> list[Segment]:
+def chain(after: int, segments: Iterable[ArchiveSegment]) -> list[ArchiveSegment]:
     """The segments that continue the index `after` without a gap, in order."""
     found = []
     for one in sorted(segments, key=lambda one: (one.after, -one.last)):
@@ -272,18 +272,18 @@ class Archive:
 
     # --- the log ---
 
-    def segments(self, group: int, since: Base | None = None) -> list[Segment]:
+    def segments(self, group: int, since: Base | None = None) -> list[ArchiveSegment]:
         """The segments of a group: all, or those that end behind a base, including those of later timelines."""
         after = f"{group}/{since.timeline}/{since.at:020}~" if since is not None else ""
         found = self._matching("log/", f"{group}/", _SEGMENT, after)
-        return [Segment(one[1], int(one[3]), int(one[2]), info) for one, info in found]
+        return [ArchiveSegment(one[1], int(one[3]), int(one[2]), info) for one, info in found]
 
     def add_segment(self, base: Base, after: int, records: changelog_pb2.ArchivedSegment) -> int:
         """Upload the records behind the index `after`, on the timeline of `base`. Returns the size of the object."""
         name = f"log/{base.group}/{base.timeline}/{records.batches[-1].last:020}_{after:020}"
         return self._put(self._signed(name), records)
 
-    def read_segments(self, segments: Iterable[Segment]) -> Iterator[changelog_pb2.ArchivedSegment]:
+    def read_segments(self, segments: Iterable[ArchiveSegment]) -> Iterator[changelog_pb2.ArchivedSegment]:
         return self._get_all((one.stored.key for one in segments), changelog_pb2.ArchivedSegment)
 
     # --- volumes ---

@@ -55,7 +55,7 @@ WAIT_S: Final = 10.0
 EVERYTHING: Final = (1 << 64) - 1
 
 
-class Plan(NamedTuple):
+class BackupPlan(NamedTuple):
     """What backups need of a volume's settings. `prefixes`: below which the volume owns objects in its store."""
 
     uuid: str
@@ -73,13 +73,13 @@ class _Listed(NamedTuple):
 
 
 @lru_cache(1 << 14)
-def plan_of(volume: Volume) -> Plan:
+def plan_of(volume: Volume) -> BackupPlan:
     """Extract the plan from a volume's settings. Raises CorruptState."""
     try:
         found = json.loads(volume.settings_json)
         adopted = [one["prefix"] for one in found.get("origins", {}).values() if one["owned"]]
         interval_s, kept = found.get("backup_interval_s", 3600), max(found.get("backup_count", 24), 1)
-        return Plan(found["uuid"], interval_s, kept, found["store"], (found.get("prefix", volume.name), *adopted))
+        return BackupPlan(found["uuid"], interval_s, kept, found["store"], (found.get("prefix", volume.name), *adopted))
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         raise CorruptState(f"the settings of volume {volume.name} cannot be read: {error!r}") from error
 

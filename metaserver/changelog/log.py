@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Inode, Session
+from keelfs.core.model import Inode, SessionRecord
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import Damaged, Point
 from keelfs.metaserver.changelog.path_history import PathHistory
@@ -67,7 +67,7 @@ class Fresh(NamedTuple):
     counters: tuple[int, ...]
 
 
-class Piece(NamedTuple):
+class RecordBatch(NamedTuple):
     """Consecutive records: a serialized Records of `size` bytes, possibly deflated. `before`: the digest of the record that the
     first one continues."""
 
@@ -111,7 +111,7 @@ class Changelog:
         self._urgent = 0
         self.pending_bytes = 0
 
-    def open(self, state: Point, sessions: Iterable[Session]) -> None:
+    def open(self, state: Point, sessions: Iterable[SessionRecord]) -> None:
         """Find the records up to `state`, where the replay will begin. Raises OSError."""
         self._segments.open(state, self.history.load)
         self.history.begin(sessions)
@@ -171,7 +171,7 @@ class Changelog:
         self.pending_bytes += len(payload) + _RECORD_OVERHEAD
         _wake(self._news)
 
-    def restart(self, base: Point, sessions: Iterable[Session]) -> None:
+    def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
         """Start again from `base`, because the state was replaced. The records before it are not available. No `write` may be
         running."""
         self._pending, self._writing = [], []
@@ -234,7 +234,7 @@ class Changelog:
             return oldest.last_ns
         return next((one.now_ns for one in (*self._writing, *self._pending)), 0)
 
-    async def read(self, after: int, digest: bytes = b"") -> Piece | None:
+    async def read(self, after: int, digest: bytes = b"") -> RecordBatch | None:
         """The next records after the index `after`; None: there are none yet. `digest`: that of the reader's last record, to be
         compared. Raises Trimmed, OtherHistory, Damaged, OSError."""
         # These lists keep the records that are in memory now, even if they are written to a file meanwhile.
@@ -284,7 +284,7 @@ class Changelog:
 
     # --- internals ---
 
-    async def _from_files(self, after: int, memory_from: int | None) -> Piece | None:
+    async def _from_files(self, after: int, memory_from: int | None) -> RecordBatch | None:
         segments = self._segments
         while True:
             seen = segments.all
@@ -297,7 +297,7 @@ class Changelog:
                 if segments.all is seen:
                     raise  # otherwise the file was replaced or removed meanwhile: try again
 
-    def _from_memory(self, after: int, fresh: Sequence[Fresh]) -> Piece | None:
+    def _from_memory(self, after: int, fresh: Sequence[Fresh]) -> RecordBatch | None:
         start = bisect_right(fresh, after, key=lambda one: one.index)
         if start == len(fresh):
             if self._restart is not None and after < self._restart.index:
@@ -308,7 +308,7 @@ class Changelog:
             raise Trimmed(after, before.index + 1)
         taken = next(_runs(fresh[start : start + _PIECE_RECORDS], _PIECE_BYTES))
         raw = _encode(taken)
-        return Piece(before.digest, taken[0].index, Point(taken[-1].index, taken[-1].digest), raw, False, len(raw))
+        return RecordBatch(before.digest, taken[0].index, Point(taken[-1].index, taken[-1].digest), raw, False, len(raw))
 
 
 def _encode(run: Sequence[Fresh]) -> bytes:
@@ -353,15 +353,15 @@ def _blocks(records: Sequence[Fresh]) -> list[bytes]:
     return blocks
 
 
-def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> Piece:
+def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> RecordBatch:
     """The records of a block after `after`."""
-    whole = Piece(head.before, head.first, head.after, read(), head.deflated, head.size)
+    whole = RecordBatch(head.before, head.first, head.after, read(), head.deflated, head.size)
     if after < head.first:
         return whole
     records = whole.decode().records
     start = next(at for at, one in enumerate(records) if one.index > after)
     raw = changelog_pb2.Records(records=records[start:]).SerializeToString()
-    return Piece(records[start - 1].digest, records[start].index, head.after, raw, False, len(raw))
+    return RecordBatch(records[start - 1].digest, records[start].index, head.after, raw, False, len(raw))
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> None:

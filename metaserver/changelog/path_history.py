@@ -20,7 +20,7 @@ from keelfs.core import entry as ops
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Session
+from keelfs.core.model import SessionRecord
 from keelfs.core.operations import types_that
 from keelfs.protos import changelog_pb2
 
@@ -29,7 +29,7 @@ FACTS_MAX: Final = 200_000
 _NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS)
 
 
-class Move(NamedTuple):
+class FormerName(NamedTuple):
     """Until the entry `index`, a directory was called `name` in `parent`."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
@@ -47,12 +47,12 @@ class PathHistory:
     """The stored facts. Use it on the event loop only."""
 
     def __init__(self) -> None:
-        self._moves: dict[int, list[Move]] = {}
+        self._moves: dict[int, list[FormerName]] = {}
         self._order: deque[int] = deque()
         self._open: dict[int, Who] = {}
         self._closed: BoundedMap[int, Who] = BoundedMap(FACTS_MAX)
 
-    def begin(self, sessions: Iterable[Session]) -> None:
+    def begin(self, sessions: Iterable[SessionRecord]) -> None:
         """Load the sessions that are open in the state."""
         self._open = {one.session: Who(one.volume, one.client, one.identity) for one in sessions}
 
@@ -78,7 +78,7 @@ class PathHistory:
             self._add(one)
         return found
 
-    def place(self, directory: int, index: int) -> Move | None:
+    def place(self, directory: int, index: int) -> FormerName | None:
         """Where the directory was at `index`; None: where it is now."""
         return next((move for move in self._moves.get(directory, ()) if move.index >= index), None)
 
@@ -118,7 +118,7 @@ class PathHistory:
         if one.session:
             self._closed.put(one.session, Who(one.volume_id, one.client, one.identity))
             return
-        self._moves.setdefault(one.directory, []).append(Move(one.index, one.parent, one.name))
+        self._moves.setdefault(one.directory, []).append(FormerName(one.index, one.parent, one.name))
         self._order.append(one.directory)
         if len(self._order) > FACTS_MAX:
             oldest = self._order.popleft()

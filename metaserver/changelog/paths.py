@@ -45,7 +45,7 @@ class _Name(NamedTuple):
 NOWHERE: Final = Trail(b"", ())
 
 
-class Paths:
+class PastPaths:
     """After it has read about `entries_max` entries, it searches no further."""
 
     def __init__(self, txn: ReadTxn, history: PathHistory, entries_max: int = sys.maxsize) -> None:

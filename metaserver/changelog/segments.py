@@ -56,7 +56,7 @@ class Placed(NamedTuple):
     block: BlockHeader
 
 
-class Segment(NamedTuple):
+class ChangelogSegment(NamedTuple):
     name: str
     base: Point
     blocks: tuple[Placed, ...] = ()
@@ -79,7 +79,7 @@ class Segments:
         self._segment_bytes = segment_bytes
         self._keep_ns = keep_ns
         self._unpackable = ""
-        self.all: tuple[Segment, ...] = ()
+        self.all: tuple[ChangelogSegment, ...] = ()
 
     @property
     def size(self) -> int:
@@ -95,7 +95,7 @@ class Segments:
         disk, directory = self._disk, self._directory
         disk.make_directory(directory)
         names = sorted(name for name in disk.list(directory) if name.endswith(SUFFIX))
-        found: list[Segment] = []
+        found: list[ChangelogSegment] = []
         for position, name in enumerate(names):
             until = min(state.index, _base_of(names[position + 1])) if position + 1 < len(names) else state.index
             segment = self._scan(name, until, learn) if _base_of(name) <= state.index else None
@@ -119,7 +119,7 @@ class Segments:
         finally:
             disk.close(fd)
         disk.sync_directory(self._directory)
-        self.all = (*[one for one in self.all if one.name != name], Segment(name, base))
+        self.all = (*[one for one in self.all if one.name != name], ChangelogSegment(name, base))
 
     def append(self, blocks: Sequence[bytes], before: Point) -> None:
         """Write blocks, and return when they are durable. `before`: the record that the first of them continues. On a full
@@ -169,7 +169,7 @@ class Segments:
             return
         self.all = (*self.all[:-2], segment._replace(blocks=placed), self.all[-1])
 
-    def find(self, after: int) -> tuple[Segment, Placed] | None:
+    def find(self, after: int) -> tuple[ChangelogSegment, Placed] | None:
         """The block with the first record after `after`, and its file; None: that record is not in the files yet. Raises
         Trimmed."""
         segments = self.all
@@ -183,7 +183,7 @@ class Segments:
                 return segment, segment.blocks[bisect_right(segment.blocks, after, key=lambda one: one.block.after.index)]
         return None
 
-    def read(self, segment: Segment, placed: Placed) -> bytes:
+    def read(self, segment: ChangelogSegment, placed: Placed) -> bytes:
         """Read and check the body of a block. Blocks on the disk. Raises Trimmed, Damaged, OSError."""
         try:
             body = self._read(segment, placed.block.stored, placed.offset + block.BLOCK_HEAD_BYTES + placed.block.history)
@@ -203,7 +203,7 @@ class Segments:
 
     # --- internals ---
 
-    def _packed(self, segment: Segment) -> tuple[bytes, tuple[Placed, ...]]:
+    def _packed(self, segment: ChangelogSegment) -> tuple[bytes, tuple[Placed, ...]]:
         """The new contents of the whole file. Consecutive serialized messages form one message with all their records."""
         parts = [block.pack_segment(segment.base)]
         placed: list[Placed] = []
@@ -224,14 +224,14 @@ class Segments:
             run = []
         return b"".join(parts), tuple(placed)
 
-    def _read(self, segment: Segment, size: int, offset: int) -> bytes:
+    def _read(self, segment: ChangelogSegment, size: int, offset: int) -> bytes:
         fd = self._disk.open(os.path.join(self._directory, segment.name))
         try:
             return self._disk.read(fd, size, offset)
         finally:
             self._disk.close(fd)
 
-    def _is_full(self, segment: Segment, now_ns: int) -> bool:
+    def _is_full(self, segment: ChangelogSegment, now_ns: int) -> bool:
         if segment.size >= self._segment_bytes or len(segment.blocks) >= BLOCKS_MAX:
             return True
         return bool(self._keep_ns and segment.blocks and segment.blocks[0].block.last_ns < now_ns - self._keep_ns // 8)
@@ -269,12 +269,12 @@ class Segments:
             if error.errno not in (errno.ENOENT, *_FULL):
                 raise
 
-    def _scan(self, name: str, until: int, learn: Callable[[changelog_pb2.History], None]) -> Segment | None:
+    def _scan(self, name: str, until: int, learn: Callable[[changelog_pb2.History], None]) -> ChangelogSegment | None:
         """The valid, connected blocks of a file up to the index `until`."""
         disk = self._disk
         fd = disk.open(os.path.join(self._directory, name))
         try:
-            segment = Segment(name, block.parse_segment(disk.read(fd, block.SEGMENT_HEAD_BYTES, 0)))
+            segment = ChangelogSegment(name, block.parse_segment(disk.read(fd, block.SEGMENT_HEAD_BYTES, 0)))
             placed: list[Placed] = []
             offset, last = block.SEGMENT_HEAD_BYTES, segment.base
             while head := disk.read(fd, block.BLOCK_HEAD_BYTES, offset):

@@ -21,7 +21,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import ZEROS, Extent
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.buckets import Block, VolumeObjects
-from keelfs.metaserver.limits.owners import Owner
+from keelfs.metaserver.limits.owners import TokenOwner
 from keelfs.metaserver.session.turns import Share
 from keelfs.protos.url_limits import READ_BYTES_MAX
 
@@ -38,7 +38,7 @@ class CopyCheck:
     objects: VolumeObjects
     block_bytes: int
     share: Share
-    owner: Owner
+    owner: TokenOwner
 
     async def require_same(self, chunk: bytes, op: CompactChunk) -> None:
         """EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too. The caller

@@ -22,7 +22,7 @@ from keelfs.core import footprint, reads
 from keelfs.core.cluster import mirror
 from keelfs.core.context import gone
 from keelfs.core.data import extents, slice_allocations, slices
-from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.entry import CompactChunk
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import CHUNK_BYTES, ZEROS, Extent, Volume
@@ -35,7 +35,7 @@ from keelfs.metaserver.data import readable
 from keelfs.metaserver.data.copy_check import CopyCheck
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import broken
-from keelfs.metaserver.session.streams import Budget, Stream
+from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, READ_BYTES_MAX, REQUESTS_MAX, is_checkable
@@ -55,7 +55,7 @@ class ObjectRequests:
         self._txn = txn
         self._tasks = BackgroundTasks()
         self._under_way: Counter[int] = Counter()  # by session
-        self._places: WeakValueDictionary[tuple[Budget, int, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._places: WeakValueDictionary[tuple[StreamBudget, int, str], asyncio.Semaphore] = WeakValueDictionary()
 
     def begin(self, stream: Stream, request: pb.Request, damaged: Callable[[str, CorruptState], FsError]) -> None:
         """Answer a request of ANSWERS soon. Raises FsError."""
@@ -173,7 +173,7 @@ class ObjectRequests:
         change = pb.CompactChunk(ino=m.ino, chunk=m.chunk, slice=m.slice, pos=m.pos, len=m.len, digest=m.digest)
         op = wire.accept(pb.Request(compact_chunk=change), "compact_chunk")
         assert isinstance(op, CompactChunk)
-        slice_allocations.prepare(self._txn, stream.session, [Use(m.slice)])  # or it could guess the bytes of any slice
+        slice_allocations.prepare(self._txn, stream.session, [SliceUse(m.slice)])  # or it could guess the bytes of any slice
         chunk = slices.chunk_at(self._txn, inode, m.chunk)
         compact_chunk.require_unchanged(chunk, op, *compact_chunk.require_ranges(op))  # before any use of the store
         volume = reads.volume(self._txn, stream.volume)
@@ -190,7 +190,7 @@ class ObjectRequests:
     def _is_unused(self, stream: Stream, number: int) -> bool:
         """A mount may read its own slice before it has the answer to the commit, so a used slice is no error."""
         try:
-            slice_allocations.prepare(self._txn, stream.session, [Use(number)])
+            slice_allocations.prepare(self._txn, stream.session, [SliceUse(number)])
         except FsError:
             return False
         return True

@@ -36,7 +36,7 @@ _AGAIN_S: Final = 0.5
 _BATCH: Final = 500
 
 
-class Copy(Catalog):
+class CatalogCopy(Catalog):
     """`wait_for_proxies` returns when the proxies have applied all that this leader has."""
 
     def __init__(

@@ -48,7 +48,7 @@ class Unanswered(MetaserverError):
     """The target may or may not have executed the step."""
 
 
-class Answer(NamedTuple):
+class StepAnswer(NamedTuple):
     """`steady_ns`: the target's steady time."""
 
     result: Result
@@ -56,7 +56,7 @@ class Answer(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class MoveSource:
     """What a departure needs of its leadership. `log` raises ReplicationError, and `send(group, step)` raises Unanswered.
     `mirrored_ns`: the steady time up to which the mirrors and backups have this group's entries, or None. `catalog_ns`:
     the same for this group's copy of the catalog. `wait_for_capacity`: until the disk has taken enough of the changes."""
@@ -64,7 +64,7 @@ class Source:
     txn: ReadTxn
     index_applied: Callable[[], int]
     log: Callable[[Op], Awaitable[Result]]
-    send: Callable[[int, ReceiveVolume | RaiseNumbers], Awaitable[Answer]]
+    send: Callable[[int, ReceiveVolume | RaiseNumbers], Awaitable[StepAnswer]]
     steady_ns: Callable[[], int]
     mirrored_ns: Callable[[], int | None]
     cluster_id: Callable[[], str]
@@ -75,7 +75,7 @@ class Source:
 class Departure:
     """`sent`: the keys of this attempt. `trouble`: what the move waits for; empty if it goes on."""
 
-    def __init__(self, source: Source, volume: int) -> None:
+    def __init__(self, source: MoveSource, volume: int) -> None:
         self._source = source
         self._txn = source.txn
         self._volume = volume
@@ -221,7 +221,7 @@ class Departure:
         if self._why_abort:
             raise FsError(errno.ECANCELED, self._why_abort)
 
-    async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> Answer:
+    async def _insist(self, group: int, step: ReceiveVolume | RaiseNumbers) -> StepAnswer:
         """Send a step until the target has executed it. Raises FsError if it refuses, or after PATIENCE_S."""
         until_s = time.monotonic() + PATIENCE_S
         while time.monotonic() < until_s:

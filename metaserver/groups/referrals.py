@@ -14,7 +14,7 @@ from keelfs.core.access.grant import ALL_VOLUMES, Grant, Role
 from keelfs.core.cluster import catalog
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.naming import require_volume_name
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import addresses
@@ -58,7 +58,7 @@ def for_stream(resources: ServerResources, group: int) -> Ending:
     return Ending(End.UNAVAILABLE, REASON, detail, referral=there.client)
 
 
-def for_attach(resources: ServerResources, raw: bytes, caller: Caller) -> Ending | None:
+def for_attach(resources: ServerResources, raw: bytes, caller: RemoteCaller) -> Ending | None:
     """The referral for a stream's first frame, if there is one."""
     if not has_groups(resources):
         return None

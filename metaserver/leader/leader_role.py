@@ -12,7 +12,7 @@ from keelfs.core import machine, reads
 from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.reads import PendingDeletion
-from keelfs.metaserver.access.caller import Caller, name_of
+from keelfs.metaserver.access.caller import RemoteCaller, name_of
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.leader_tables import LeaderTables
@@ -55,7 +55,7 @@ class LeaderRole:
     async def reach(self, volume: Volume, path: bytes) -> None:
         await self._admission.reach(volume, path)
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> None: ...
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> None: ...
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None: ...
     def abandon(self, forwarded: Forwarded | None) -> None: ...
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None: ...

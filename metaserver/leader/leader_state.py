@@ -33,7 +33,7 @@ from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.groups.catalog import Catalog
-from keelfs.metaserver.groups.copy import Copy
+from keelfs.metaserver.groups.copy import CatalogCopy
 from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.leader_role import LeaderAuthority, LeaderRole
@@ -120,7 +120,7 @@ class LeaderState(ServingState, WriteConditions):
         self.catalog: Final[Catalog] = (
             Original(resources, self.writes, self.activity.cpu_share)
             if config.group == FIRST
-            else Copy(resources, self.writes, self.activity.cpu_share, self._wait_for_proxies)
+            else CatalogCopy(resources, self.writes, self.activity.cpu_share, self._wait_for_proxies)
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)

@@ -13,11 +13,11 @@ from typing import Final, Protocol
 from keelfs.core import codec, keys, reads
 from keelfs.core.cluster import moves
 from keelfs.core.entry import Entry, Item, LeaveVolume, RaiseNumbers, ReceiveVolume, Result
-from keelfs.core.model import Session
+from keelfs.core.model import SessionRecord
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.groups.calls import UnknownGroup
 from keelfs.metaserver.groups.catalog import Catalog
-from keelfs.metaserver.groups.departure import Answer, Departure, Source, Unanswered
+from keelfs.metaserver.groups.departure import Departure, MoveSource, StepAnswer, Unanswered
 from keelfs.metaserver.leader.background_work import BackgroundWork
 from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.tasks import LeaderTasks
@@ -51,7 +51,7 @@ class Moving:
         self._serving = serving
         self._tasks = tasks
         self._calls = catalog.calls
-        self._source = Source(
+        self._source = MoveSource(
             store,
             lambda: store.index_applied,
             serving.writes.call,
@@ -95,7 +95,7 @@ class Moving:
         await self.departures[volume].run()
         del self.departures[volume]
 
-    async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> Answer:
+    async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> StepAnswer:
         """Raises Unanswered."""
         request = admin_pb2.MoveStepRequest(group=group)
         log_format.encode_service_op(request.step, step)
@@ -103,7 +103,7 @@ class Moving:
             reply = await self._calls.call(group, "MoveStep", request, _CALL_S)
         except (CallFailed, UnknownGroup) as error:
             raise Unanswered(f"Raft group {group} does not answer: {error}; check it with `keelfs status`") from error
-        return Answer(Result(reply.errno, reply.detail, count=reply.has_more), reply.steady_ns)
+        return StepAnswer(Result(reply.errno, reply.detail, count=reply.has_more), reply.steady_ns)
 
     def _sessions_of(self, volume: int) -> list[int]:
         found = self._txn.scan(keys.SESSION)
@@ -116,7 +116,7 @@ class Moving:
 
     def _take_over(self, volume: int) -> None:
         serving = self._serving
-        sessions: list[Session] = [one for one in reads.sessions(self._txn) if one.volume == volume]
+        sessions: list[SessionRecord] = [one for one in reads.sessions(self._txn) if one.volume == volume]
         serving.tables.reservations.forget_limits(volume)
         serving.stores.reload(volume)
         serving.background.begin_grace(volume)

@@ -56,7 +56,7 @@ def any_owner(volume: int) -> bytes:
     return keys.owners(volume)
 
 
-class Headroom:
+class HeadroomKeeper:
     """The accounts that have leaseholders, or changes in progress."""
 
     def __init__(self, txn: ReadTxn) -> None:

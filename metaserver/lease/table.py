@@ -20,10 +20,10 @@ from keelfs.base.log import get_logger
 from keelfs.core import footprint
 from keelfs.core.entry import Item, Result
 from keelfs.core.inode import ancestors
-from keelfs.core.model import Inode, Session
+from keelfs.core.model import Inode, SessionRecord
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.subtree import Subtree
-from keelfs.metaserver.lease.headroom import Headroom, Scope, adjust
+from keelfs.metaserver.lease.headroom import HeadroomKeeper, Scope, adjust
 from keelfs.metaserver.lease.region import Region
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import Sessions
@@ -96,7 +96,7 @@ class LeaseTable:
         self._late: set[int] = set()  # sessions that may send late changes
         self._revoked: dict[int, set[int]] = {}  # by late session: the directories that this leader has taken from it
         self._barred: Counter[int] = Counter()  # volumes in which no leases are granted now
-        self.headroom = Headroom(txn)
+        self.headroom = HeadroomKeeper(txn)
         self.get = self._leases.get
         self.recalled = 0
         self.slowest = SlowRecall(0.0, "")
@@ -104,7 +104,7 @@ class LeaseTable:
     def __len__(self) -> int:
         return len(self._leases)
 
-    def load(self, sessions: Iterable[Session]) -> None:
+    def load(self, sessions: Iterable[SessionRecord]) -> None:
         """Begin the grace period for these sessions of an earlier leadership. All mounts wait for this loop, so it
         allocates little."""
         for session in sessions:

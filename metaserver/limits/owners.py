@@ -12,26 +12,26 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from keelfs.base.shares import reserve_of
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 
 _T = TypeVar("_T")
 
 
-class Owner(NamedTuple):
+class TokenOwner(NamedTuple):
     """A token within its identity. `place`: its volume and directory."""
 
     place: bytes = b""
     label: str = ""
 
 
-CERTIFICATE: Final = Owner()
+CERTIFICATE: Final = TokenOwner()
 
 
-def owner_of(caller: Caller) -> Owner:
+def owner_of(caller: RemoteCaller) -> TokenOwner:
     label, limit = caller.identity.partition("/")[2], (caller.token or caller).limit
     if limit is None or not label:
         return CERTIFICATE
-    return Owner(limit.volume.encode() + b"/" + limit.path, label)
+    return TokenOwner(limit.volume.encode() + b"/" + limit.path, label)
 
 
 def reserves(most: int) -> tuple[int, int]:
@@ -40,7 +40,7 @@ def reserves(most: int) -> tuple[int, int]:
     return reserve, (reserve + 1) // 2
 
 
-def excess(items: Iterable[tuple[Owner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
+def excess(items: Iterable[tuple[TokenOwner, _T]], size: Callable[[_T], int], limit: float) -> Iterator[tuple[list[_T], float]]:
     """Once the items together reach the limit: those of each token that has its fair part or more, and that part."""
     places: dict[bytes, dict[str, list[_T]]] = {}
     for (place, label), item in items:
@@ -84,15 +84,15 @@ class FairQueue(Generic[_T]):
     def __iter__(self) -> Iterator[_T]:
         return (item for labels in self._places.values() for items in labels.values() for item in items)
 
-    def has_other(self, owner: Owner) -> bool:
+    def has_other(self, owner: TokenOwner) -> bool:
         """Whether an item of another owner waits."""
         labels = self._places.get(owner.place, ())
         return len(self._places) > bool(labels) or len(labels) > (owner.label in labels)
 
-    def add(self, owner: Owner, item: _T) -> None:
+    def add(self, owner: TokenOwner, item: _T) -> None:
         self._places.setdefault(owner.place, OrderedDict()).setdefault(owner.label, OrderedDict())[item] = None
 
-    def discard(self, owner: Owner, item: _T) -> None:
+    def discard(self, owner: TokenOwner, item: _T) -> None:
         """Remove an item if it is there. Either way, its owner has had a turn and goes to the end."""
         if (labels := self._places.get(owner.place)) is None:
             return

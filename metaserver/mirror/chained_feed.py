@@ -19,7 +19,7 @@ from typing import Final
 
 from keelfs.core.cluster.mirror import Mirror
 from keelfs.metaserver.changelog.block import deflate
-from keelfs.metaserver.changelog.log import Piece
+from keelfs.metaserver.changelog.log import RecordBatch
 from keelfs.metaserver.errors import AdminError
 from keelfs.protos import changelog_pb2, raft_pb2
 
@@ -38,7 +38,7 @@ class ChainedFeed:
         self._ended = False
         self._vain = 0  # consecutive pieces without a record for the reader, and checks while this mirror received nothing
 
-    def batch(self, piece: Piece) -> changelog_pb2.Batch:
+    def batch(self, piece: RecordBatch) -> changelog_pb2.Batch:
         """The reader's records in this piece of the mirror's changelog; may be empty. Runs in a worker thread. Raises Damaged,
         and AdminError when this mirror is too far behind the reader."""
         records = changelog_pb2.Records(records=self._new(piece.decode()))

@@ -18,9 +18,9 @@ from keelfs.core import reads
 from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Ino, Session
+from keelfs.core.model import Ino, SessionRecord
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
@@ -63,7 +63,7 @@ class ForwardedSessions:
         self._due = False
         self._credentials = source.credentials()
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> ForwardedSession | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> ForwardedSession | None:
         if attach.consistency == meta_pb2.LOCAL or self._sessions.get(attach.session) is not None:
             return None
         strong = attach.consistency == meta_pb2.STRONG
@@ -78,7 +78,7 @@ class ForwardedSessions:
             )
         else:
             source, attached = found
-            record = Session(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
+            record = SessionRecord(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
             forwarded = ForwardedSession(
                 LiveSession(record, self._clock(), awaited=False),
                 source,

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from keelfs.protos import changelog_pb2
 
 
-class Cover(NamedTuple):
+class MirrorCoverage(NamedTuple):
     """A mirror with its own copy of a volume. `lacks_s`: the changes that it lacks, of metadata or data, were made within so
     many seconds. That is an upper bound, for the whole Raft group. None: it lacks older data too, as `mirror.lacks` says. With
     `mirror.in_part`, the mirror cannot be promoted, and only a dump gets the volume out of it."""
@@ -27,12 +27,12 @@ def lacks_s(mirror: changelog_pb2.KnownMirror) -> float:
     return max(mirror.lag_ms, mirror.silent_ms) / 1000
 
 
-def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> Cover | None:
+def best_cover(mirrors: Iterable[changelog_pb2.KnownMirror], volume: str) -> MirrorCoverage | None:
     """The one of a Raft group's mirrors that lacks the least of a volume. None if none copies it to a store of its own."""
     copying = [one for one in mirrors if not one.announced and (positions.ALL in one.covers or volume in one.covers)]
-    found = [Cover(one, None if volume in one.lacks else lacks_s(one)) for one in copying]
+    found = [MirrorCoverage(one, None if volume in one.lacks else lacks_s(one)) for one in copying]
     return min(found, key=_rank, default=None)
 
 
-def _rank(one: Cover) -> tuple[float, bool]:
+def _rank(one: MirrorCoverage) -> tuple[float, bool]:
     return math.inf if one.lacks_s is None else one.lacks_s, one.mirror.in_part

@@ -29,8 +29,8 @@ import grpc
 
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
-from keelfs.metaserver.access.caller import Caller, of_connection
-from keelfs.metaserver.admin.call import Connection
+from keelfs.metaserver.access.caller import RemoteCaller, of_connection
+from keelfs.metaserver.admin.call import AdminConnection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
 from keelfs.metaserver.port.listener import LINGER_S, Listener, Opening, PortLimits
 from keelfs.metaserver.port.request_heads import SETTINGS, BadHead, NotHttp2, RequestHeads
@@ -67,9 +67,9 @@ class AdminPort:
         limits: PortLimits,
         on_fatal: Callable[[BaseException], None],
         tls: Callable[[], ssl.SSLContext] | None = None,
-        connections: dict[str, Connection] | None = None,
+        connections: dict[str, AdminConnection] | None = None,
         dashboard: bool = False,
-        is_trusted: Callable[[Caller], bool] = lambda caller: True,
+        is_trusted: Callable[[RemoteCaller], bool] = lambda caller: True,
     ) -> None:
         self._is_trusted = is_trusted
         self._unfinished: dict[str, int] = {}  # bytes, by name
@@ -111,7 +111,7 @@ class AdminPort:
                 self.refused(shown.address, "its certificate has expired, or its CA is no longer trusted")
                 close()
 
-    def hold(self, caller: Caller, more: int) -> bool:
+    def hold(self, caller: RemoteCaller, more: int) -> bool:
         """Count more or fewer bytes of unfinished requests. False if the caller's name has grown beyond its limit."""
         if held := self._unfinished.pop(caller.name, 0) + more:
             self._unfinished[caller.name] = held
@@ -205,7 +205,7 @@ class _Client(_Side):
         self._opening = opening
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
-        self._caller = Caller("")
+        self._caller = RemoteCaller("")
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
@@ -220,7 +220,7 @@ class _Client(_Side):
         self._caller = caller = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
         self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
-        self._port.connections[_ABSTRACT + self._name] = Connection(caller, self.abort)
+        self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort)
         if (name := caller.name) and not self._opening.identify(name):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()

@@ -68,7 +68,7 @@ _REFUSED: Final = (
 )
 
 #: Returns the referral for a first frame whose volume is in another Raft group.
-Refer = Callable[[bytes, caller.Caller], Ending | None]
+Refer = Callable[[bytes, caller.RemoteCaller], Ending | None]
 
 
 class Proxying(Protocol):
@@ -124,7 +124,7 @@ class FramedListener(Listener):
         await self._batch.acquire()
         asyncio.get_running_loop().call_later(_ATTACH_BATCH_S, self._batch.release)
 
-    async def begin(self, raw: bytes, who: caller.Caller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
+    async def begin(self, raw: bytes, who: caller.RemoteCaller) -> tuple[SessionStreams, LiveSession, Stream] | Ending:
         """Attach a client with its first frame: as the leader, or else as a proxy."""
         own = self._current()
         if own is not STARTING and (referral := self._refer(raw, who)) is not None:
@@ -180,7 +180,7 @@ class _Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._deframer = Deframer(CLIENT_FRAME_BYTES_MAX)
         self._transport: asyncio.Transport  # since `connection_made`
-        self._caller: caller.Caller  # the same
+        self._caller: caller.RemoteCaller  # the same
         self._streams: SessionStreams | None = None  # that has accepted the client
         self._session: LiveSession | None = None
         self._stream: Stream | None = None

@@ -23,7 +23,7 @@ _ADMIN: Final = PortLimits(settled=512, openings=128)
 _REPLACED_MAX: Final = 256  # connections of replaced streams that are still closing
 
 
-class Shares(NamedTuple):
+class DescriptorShares(NamedTuple):
     clients: PortLimits
     admin: PortLimits
 
@@ -36,19 +36,19 @@ def sessions(wanted: int, limit: int) -> int:
     return min(wanted, most)
 
 
-def shares(config: ServerConfig, limit: int) -> Shares:
+def shares(config: ServerConfig, limit: int) -> DescriptorShares:
     """The limits of the ports for `limit` descriptors, scaled down in proportion when there are too few."""
     clients = PortLimits(settled=config.sessions_max + _REPLACED_MAX)
     wanted = _most(clients) + ADMIN_COST * _most(_ADMIN)
     there = limit - min(RESERVED, limit // 2)
     if there >= wanted:
-        return Shares(clients, _ADMIN)
+        return DescriptorShares(clients, _ADMIN)
     _log.warning(
         "too few file descriptors: the ports accept fewer connections than configured; raise LimitNOFILE",
         limit=limit,
         wanted=wanted + RESERVED,
     )
-    return Shares(*(_scaled(limits, there / wanted) for limits in (clients, _ADMIN)))
+    return DescriptorShares(*(_scaled(limits, there / wanted) for limits in (clients, _ADMIN)))
 
 
 def _most(limits: PortLimits) -> int:

@@ -32,7 +32,7 @@ def can_vote(status: ReplicatorStatus) -> bool:
     return is_close(status) and status.role in ("leader", "follower", "single")
 
 
-class Health:
+class HealthService:
     """The answers of the health service. They are NOT_SERVING until `tell` changes them."""
 
     def __init__(self) -> None:

@@ -48,7 +48,7 @@ _GRPC_OPTIONS: Final = (
 )
 
 
-class Ready(NamedTuple):
+class ServedAddresses(NamedTuple):
     """The addresses that are served."""
 
     listen: str
@@ -84,7 +84,7 @@ class Ports:
         self._clients: FramedListener | None = None
         self._grpc: AdminPort | None = None
 
-    async def start(self) -> Ready:
+    async def start(self) -> ServedAddresses:
         """Bind both ports, then serve. Raises ServerError."""
         config, contexts = self._config, _contexts(self._config.tls)
         for_clients, tls = (contexts.client_port, contexts.server) if contexts is not None else (None, None)
@@ -105,7 +105,7 @@ class Ports:
             is_trusted=self._gate.is_trusted,
         )
         listen = await _listen(self._clients, "listen", config.listen)
-        return Ready(listen, await _listen(self._grpc, "admin", config.admin))
+        return ServedAddresses(listen, await _listen(self._grpc, "admin", config.admin))
 
     def _make_grpc(self) -> grpc.aio.Server:
         server = grpc.aio.server(interceptors=[self._gate], options=_GRPC_OPTIONS, maximum_concurrent_rpcs=CALLS_MAX)

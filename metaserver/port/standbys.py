@@ -13,12 +13,12 @@ from typing import Final, NamedTuple, Protocol
 _CHECKED: Final = 2
 
 
-class Connection(Protocol):
+class StandbyConnection(Protocol):
     def abort(self) -> None: ...
 
 
 class _Standby(NamedTuple):
-    connection: Connection
+    connection: StandbyConnection
     secret: bytes
 
 
@@ -32,7 +32,7 @@ class Standbys:
     def __len__(self) -> int:
         return len(self._by_session)
 
-    def add(self, session: int, secret: bytes, connection: Connection) -> bool:
+    def add(self, session: int, secret: bytes, connection: StandbyConnection) -> bool:
         """Keep the connection, and close the session's earlier one. False if it may not stand by."""
         if not self._may_stand_by(session, secret):
             return False
@@ -47,7 +47,7 @@ class Standbys:
         self._by_session[session] = _Standby(connection, secret)
         return True
 
-    def remove(self, session: int, connection: Connection) -> None:
+    def remove(self, session: int, connection: StandbyConnection) -> None:
         """The connection is closed, or attaches now."""
         if (kept := self._by_session.get(session)) is not None and kept.connection is connection:
             del self._by_session[session]

@@ -24,10 +24,10 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import footprint
 from keelfs.core.access.grant import NODE
 from keelfs.core.errors import CorruptState
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Link, Outlet
+from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Outlet, ProxyLink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
@@ -36,7 +36,7 @@ from keelfs.metaserver.session.cache_interest import CacheInterest
 from keelfs.metaserver.session.endings import GONE, Ending
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
-from keelfs.metaserver.session.streams import Budget, Stream
+from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.metaserver.session.turns import UNLIMITED, Share
 from keelfs.protos import link_pb2
 from keelfs.protos.lease_times import LEASE_S
@@ -64,21 +64,21 @@ class Downlinks:
     acknowledgements: Acknowledgements
     open_files: OpenFiles
     barrier: Barrier
-    links: set[Link] = field(default_factory=set)
+    links: set[ProxyLink] = field(default_factory=set)
     watchers: set[Stream] = field(default_factory=set)
     tasks: BackgroundTasks = field(default_factory=BackgroundTasks)
     #: In place of the watchers' sessions. No real one is negative.
     numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(-1, -1))
 
-    def admits(self, caller: Caller) -> bool:
+    def admits(self, caller: RemoteCaller) -> bool:
         """Whether the caller is a node of this cluster, with a certificate that is still valid."""
         policy = self.resources.policy
         is_node = caller.identity in [NODE + name for name in policy.own_nodes()]
         return caller.insecure or (is_node and policy.trust.accepts(caller.certificate))
 
-    def accept(self, transport: asyncio.Transport, caller: Caller, on_gone: Callable[[], None]) -> Link:
+    def accept(self, transport: asyncio.Transport, caller: RemoteCaller, on_gone: Callable[[], None]) -> ProxyLink:
         """Take over the connection of a caller that is admitted. `on_gone` is called when it has closed."""
-        link = Link(self.resources.on_fatal, lambda: self.resources.store.index_applied, on_gone)
+        link = ProxyLink(self.resources.on_fatal, lambda: self.resources.store.index_applied, on_gone)
         link.accept(transport)
         link.start(_Downlink(self, link, caller))
         self.links.add(link)
@@ -102,8 +102,10 @@ class Downlinks:
 class _Watcher(Stream):
     """Stands for all mounts of a proxy in one volume. The proxy makes their invalidations itself, from the log."""
 
-    def __init__(self, link: Link, volume: int, number: int, clock: Callable[[], float]) -> None:
-        super().__init__(volume, number, Budget(Share(clock, UNLIMITED)), Throttle(), in_flight_max=0, on_error=lambda *_: None)
+    def __init__(self, link: ProxyLink, volume: int, number: int, clock: Callable[[], float]) -> None:
+        super().__init__(
+            volume, number, StreamBudget(Share(clock, UNLIMITED)), Throttle(), in_flight_max=0, on_error=lambda *_: None
+        )
         self.acknowledges = self.cached_opens = True
         self._link = link
 
@@ -125,7 +127,7 @@ class _Watcher(Stream):
 class _Downlink:
     """Implements LinkEnd."""
 
-    def __init__(self, leader: Downlinks, link: Link, caller: Caller) -> None:
+    def __init__(self, leader: Downlinks, link: ProxyLink, caller: RemoteCaller) -> None:
         self._leader = leader
         self._link = link
         self._caller = caller
@@ -172,7 +174,7 @@ class _Downlink:
     def open(self, item: link_pb2.LinkItem) -> None:
         m = item.open
         shown = _verified(m.certificate.ca, m.certificate.expires_s, *m.certificate.roots) if m.certificate.expires_s else None
-        caller = Caller(m.identity, m.address, m.expires_s, insecure=m.insecure, certificate=shown)
+        caller = RemoteCaller(m.identity, m.address, m.expires_s, insecure=m.insecure, certificate=shown)
         self._channels[item.id] = channel = _Channel(self._leader, self._link, item.id, self._channels)
         self._leader.tasks.start(channel.attach(m, caller, self._watcher_of))
 
@@ -295,7 +297,7 @@ def _verified(ca: str, expires_s: int, *roots: bytes) -> Verified:
 class _Channel:
     """What a connection is for a mount at the leader itself (port/client_port.py). It takes itself out of `channels`."""
 
-    def __init__(self, leader: Downlinks, link: Link, number: int, channels: dict[int, _Channel]) -> None:
+    def __init__(self, leader: Downlinks, link: ProxyLink, number: int, channels: dict[int, _Channel]) -> None:
         self._streams = leader.streams
         self._tasks = leader.tasks
         self._link = link
@@ -316,7 +318,7 @@ class _Channel:
     def _is_open(self) -> bool:
         return self._channels.get(self._number) is self
 
-    async def attach(self, opening: link_pb2.Open, caller: Caller, watcher_of: Callable[[int], Stream]) -> None:
+    async def attach(self, opening: link_pb2.Open, caller: RemoteCaller, watcher_of: Callable[[int], Stream]) -> None:
         begun = await self._streams.begin(opening.frame, caller, watcher_of)
         if isinstance(begun, Ending):
             self._link.send(id=self._number, frame=begun.frame())

@@ -53,7 +53,7 @@ class Sender(Protocol):
     def send_next(self) -> None: ...
 
 
-class Link(asyncio.Protocol):
+class ProxyLink(asyncio.Protocol):
     """Call `start` before anything is sent. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
 
     def __init__(
@@ -76,7 +76,7 @@ class Link(asyncio.Protocol):
         self._flush_due = False
 
     @classmethod
-    async def connect(cls, address: str, tls: ssl.SSLContext | None, on_fatal: Callable[[BaseException], None]) -> Link:
+    async def connect(cls, address: str, tls: ssl.SSLContext | None, on_fatal: Callable[[BaseException], None]) -> ProxyLink:
         """Ask the node at this client address for a link. If it refuses, the link closes. Raises OSError."""
         host, port = split_address("advertise-client", address)
         transport, link = await asyncio.get_running_loop().create_connection(lambda: cls(on_fatal), host, port, ssl=tls)
@@ -180,7 +180,7 @@ class Link(asyncio.Protocol):
 class Outlet:
     """Sends the frames of one channel, in their order. Those that wait count as memory of the mount's `lane`."""
 
-    def __init__(self, link: Link, channel: int, lane: Lane) -> None:
+    def __init__(self, link: ProxyLink, channel: int, lane: Lane) -> None:
         self._link = link
         self._channel = channel
         self._lane = lane

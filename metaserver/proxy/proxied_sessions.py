@@ -28,11 +28,11 @@ from keelfs.base.retry import RetryPolicy
 from keelfs.core import footprint, reads
 from keelfs.core.access.grant import components
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Ino, Session
+from keelfs.core.model import Ino, SessionRecord
 from keelfs.core.snapshots import namespace
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
-from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.proxy.link import ProxyLink
 from keelfs.metaserver.proxy.proxied_session import Channel, ProxiedSession, Proxy
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
 from keelfs.metaserver.proxy.uplink import ATTACH_AGAIN, CurrentLink, Uplink
@@ -109,7 +109,7 @@ class ProxiedSessions:
 
     # --- mounts ---
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> ProxiedSession | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> ProxiedSession | None:
         is_local = attach.session >= FIRST_SESSION
         if is_local or (uplink := await self._linked()) is None:
             if self._is_outdated:
@@ -125,7 +125,7 @@ class ProxiedSessions:
             channel.close()
             raise
         m = first.attached
-        record = Session(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
+        record = SessionRecord(m.session, m.volume_id, Ino(m.root), m.secret, attach.client, 0, 0, permit.caller.identity)
         return self._add(record, attach.process, channel, m)
 
     @property
@@ -154,7 +154,7 @@ class ProxiedSessions:
         return proxied
 
     def _add(
-        self, record: Session, process: int, channel: Channel | None, attached: meta_pb2.Attached | None
+        self, record: SessionRecord, process: int, channel: Channel | None, attached: meta_pb2.Attached | None
     ) -> ProxiedSession:
         if (old := self._sessions.get(record.session)) is not None and old.stream is not None:
             old.stream.make_way(process)
@@ -208,7 +208,7 @@ class ProxiedSessions:
         """Keep a link to this node for as long as it leads. Returns why there was none; empty if there was one."""
         try:
             async with asyncio.timeout(TRUSTED_S):
-                link = await Link.connect(leader.client, self._tls(), self._resources.on_fatal)
+                link = await ProxyLink.connect(leader.client, self._tls(), self._resources.on_fatal)
         except OSError as error:  # TimeoutError and ssl.SSLError are
             self._is_behind = False
             return str(error) or "no answer"
@@ -307,7 +307,7 @@ class ProxiedSessions:
             self._proxy.interest.evict(change.session, directory, files, acknowledge)
 
 
-def _opening(attach: meta_pb2.Attach, connected: Caller, node: str) -> link_pb2.Open:
+def _opening(attach: meta_pb2.Attach, connected: RemoteCaller, node: str) -> link_pb2.Open:
     """The leader checks the mount's token and grant itself."""
     frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
     made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address, node=node)

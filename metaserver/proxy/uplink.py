@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from keelfs.base.log import get_logger
-from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.proxy.link import ProxyLink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import Ending
@@ -47,7 +47,7 @@ class ChannelEnd(Protocol):
 class Uplink:
     """Implements LinkEnd. `awaited` gets the changes that wait for this proxy."""
 
-    def __init__(self, resources: ServerResources, link: Link, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
+    def __init__(self, resources: ServerResources, link: ProxyLink, awaited: Callable[[Uplink, link_pb2.Change], None]) -> None:
         self.link: Final = link
         self.term = 0  # of the leader; 0 until it has confirmed that it leads
         #: Inodes whose changes wait for this proxy, each with the only session that may read it; 0: all may.

@@ -17,7 +17,7 @@ from keelfs.raft.image.file import ImageHeader, ImageReader, file_name, sweep, w
 from keelfs.raft.image.transfer import SAVE_PREFIX
 from keelfs.raft.log.atomic_file import DRAFT_SUFFIX
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.membership import Membership
 
@@ -40,7 +40,7 @@ class NodeState:
         directory: Path,
         applier: Applier,
         cluster: ClusterControl | None,
-        identity: Callable[[], Identity],
+        identity: Callable[[], NodeIdentity],
         clock_ns: Callable[[], int] = time.time_ns,
     ) -> None:
         self._directory = directory

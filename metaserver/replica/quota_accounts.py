@@ -30,7 +30,7 @@ _NS: Final = 1_000_000_000
 _OWNERS: Final = {ops.QUOTA_USER: keys.USER, ops.QUOTA_GROUP: keys.GROUP}
 
 
-class Account(NamedTuple):
+class OwnedAccount(NamedTuple):
     """An account and its owner."""
 
     kind: int  # entry.QUOTA_*
@@ -38,7 +38,7 @@ class Account(NamedTuple):
     held: KeptAccount
 
 
-def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> Account:
+def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> OwnedAccount:
     """The account of a directory, user or group. Raises AdminError, FsError."""
     if kind == ops.QUOTA_DIRECTORY:
         inode = reads.getattr(txn, number)
@@ -46,10 +46,10 @@ def account(txn: ReadTxn, volume: Volume, kind: int, number: int) -> Account:
             raise AdminError(errno.ENOENT, "other-volume", f"inode {number} is not a directory of volume {volume.name!r}")
         if not inode.is_dir:
             raise AdminError(errno.ENOTDIR, "not-a-directory", "only directories have quotas, and this is a file")
-        return Account(kind, number, quotas.of_directory(txn, number))
+        return OwnedAccount(kind, number, quotas.of_directory(txn, number))
     if kind not in _OWNERS or number > DEFAULT_ID:
         raise AdminError(errno.EINVAL, "bad-owner", f"invalid quota owner: kind {kind}, number {number}")
-    return Account(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
+    return OwnedAccount(kind, number, quotas.of_owner(txn, volume.id, _OWNERS[kind], number))
 
 
 def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Limits | None:
@@ -68,7 +68,7 @@ def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Lim
     )
 
 
-def described(txn: ReadTxn, volume: Volume, one: Account, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
+def described(txn: ReadTxn, volume: Volume, one: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:
     """An account in the form of the admin protocol."""
     held, limits = one.held, one.held.limits
     told = admin_pb2.Quota(
@@ -97,7 +97,7 @@ def described(txn: ReadTxn, volume: Volume, one: Account, now_ns: int, path: byt
 
 
 async def with_paths(
-    txn: ReadTxn, volume: Volume, accounts: list[Account], now_ns: int, entries_max: int = sys.maxsize
+    txn: ReadTxn, volume: Volume, accounts: list[OwnedAccount], now_ns: int, entries_max: int = sys.maxsize
 ) -> list[admin_pb2.Quota]:
     """The accounts described, directories with their paths."""
     paths = await DirectoryPaths(txn, entries_max=entries_max).of(
@@ -106,18 +106,18 @@ async def with_paths(
     return [described(txn, volume, one, now_ns, b"" if one.kind else paths[one.number]) for one in accounts]
 
 
-async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[Account], None]:
+async def limited(txn: ReadTxn, volume: Volume, *, everybody: bool = False) -> AsyncGenerator[list[OwnedAccount], None]:
     """The accounts with limits, in pages: directories, then users, then groups. With `everybody`, users and groups without
     limits are included."""
     after = 0
     while page := list(islice(quotas.limited_directories(txn, volume.id, after), PAGE)):
-        yield [Account(ops.QUOTA_DIRECTORY, *one) for one in page]
+        yield [OwnedAccount(ops.QUOTA_DIRECTORY, *one) for one in page]
         after = page[-1][0]
         await asyncio.sleep(0)
     for kind, prefix in _OWNERS.items():
         after = -1
         while page := list(islice(quotas.owners(txn, volume.id, prefix, after), PAGE)):
-            if found := [Account(kind, *one) for one in page if everybody or _has_own_limits(one[1])]:
+            if found := [OwnedAccount(kind, *one) for one in page if everybody or _has_own_limits(one[1])]:
                 yield found
             after = page[-1][0]
             await asyncio.sleep(0)

@@ -16,7 +16,7 @@ from keelfs.raft.api import ClusterControl, Replicator, StateMachine
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.syncer import SyncCounters
 from keelfs.raft.membership import Addresses, is_address
 
@@ -26,7 +26,7 @@ BOOK_NAME: Final = "peers"  # equals keelfs.raft.peer.peer_book.FILE_NAME, which
 class NodeReplicator(Replicator, Protocol):
     """What both replicators provide in addition to keelfs.raft.api."""
 
-    identity: Identity
+    identity: NodeIdentity
     failed: asyncio.Future[ReplicationError]
 
     @property
@@ -36,14 +36,14 @@ class NodeReplicator(Replicator, Protocol):
     def counters(self) -> SyncCounters: ...
 
 
-class Replication(NamedTuple):
+class ChosenReplicator(NamedTuple):
     """`cluster` is the same object as `replicator`, or None on a single node."""
 
     replicator: NodeReplicator
     cluster: ClusterControl | None
 
 
-def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
+def replication_for(config: ServerConfig, state: StateMachine) -> ChosenReplicator:
     """Create the replicator for the configured data directory, without starting it. Raises ServerError."""
     directory = config.data_dir
     if not (directory / BASE_NAME).exists():
@@ -59,7 +59,7 @@ def replication_for(config: ServerConfig, state: StateMachine) -> Replication:
                 "add`",
                 ServerExitCode.CONFIG,
             )
-        return Replication(LocalReplicator(directory, state), None)
+        return ChosenReplicator(LocalReplicator(directory, state), None)
     if config.peer_listen is None or not config.name:
         raise ServerError(
             f"{directory} belongs to a node of a cluster; give its name and peer address, with --name and --peer",
@@ -75,7 +75,7 @@ def own_addresses(config: ServerConfig) -> Addresses | None:
     return own if all(map(is_address, own)) else None
 
 
-def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> Replication:
+def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: str) -> ChosenReplicator:
     from keelfs.raft.cluster.replicator import ClusterOptions, ClusterReplicator  # not needed on a single node
     from keelfs.raft.log.raft_log import RaftLogOptions
     from keelfs.raft.log.wal import WalOptions
@@ -90,4 +90,4 @@ def _cluster(config: ServerConfig, state: StateMachine, name: str, peer_listen: 
         addresses=own_addresses(config),
     )
     node = ClusterReplicator(config.data_dir, state, options)
-    return Replication(node, node)
+    return ChosenReplicator(node, node)

@@ -22,7 +22,7 @@ from keelfs.core.inode.junctions import AtJunction
 from keelfs.core.model import Inode, Volume
 from keelfs.core.snapshots.catalog import Snapshot
 from keelfs.core.snapshots.namespace import root_of, spelled_out
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, DeniedToken
 from keelfs.metaserver.access.subtree import Subtree, is_left_at
@@ -53,7 +53,7 @@ _OTHER_CLUSTER: Final = Ending(End.UNAVAILABLE, "other-cluster", "another cluste
 _TOO_OFTEN: Final = Ending(End.UNAVAILABLE, "failed", "this identity or token connects too often; try again in a few seconds")
 
 
-class Attachment(NamedTuple):
+class AcceptedClient(NamedTuple):
     """An accepted client. `forwarded`: if its session is at a source or at the leader."""
 
     session: LiveSession
@@ -75,7 +75,7 @@ class Attachments:
         self._budgets = tables.budgets
         self._resuming: set[int] = set()  # sessions with an attach that ATTACHING_MAX does not limit
 
-    async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: Caller) -> Attachment:
+    async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: RemoteCaller) -> AcceptedClient:
         """`raw_bytes`: the frame's size on the wire. `caller`: of the connection. Raises FrameError, AttachRefused,
         ReplicationError."""
         attach = frame.attach
@@ -107,7 +107,7 @@ class Attachments:
             raise
 
     def new_stream(
-        self, attach: meta_pb2.Attach, accepted: Attachment, on_error: Callable[[Stream, Exception], None]
+        self, attach: meta_pb2.Attach, accepted: AcceptedClient, on_error: Callable[[Stream, Exception], None]
     ) -> Stream:
         """Make the stream, decide what its client may cache, and put `attached` into its frame."""
         resources, txn, (session, _, permit, forwarded) = self._resources, self._txn, accepted
@@ -137,7 +137,7 @@ class Attachments:
         self._role.prepare(stream, attach, forwarded)
         return stream
 
-    def _describe(self, accepted: Attachment, stream: Stream, *, resumed: bool) -> None:
+    def _describe(self, accepted: AcceptedClient, stream: Stream, *, resumed: bool) -> None:
         """Fill in `attached`."""
         resources, store, attached = self._resources, self._resources.store, stream.frame.attached
         session, volume, permit, _ = accepted
@@ -160,7 +160,7 @@ class Attachments:
         attached.sessions = len(self._sessions)
         attached.leader = resources.proxied_leader()
 
-    def connect(self, attach: meta_pb2.Attach, accepted: Attachment, stream: Stream) -> None:
+    def connect(self, attach: meta_pb2.Attach, accepted: AcceptedClient, stream: Stream) -> None:
         """Queue `attached` in a frame of its own, and make the new stream its session's current one."""
         session = accepted.session
         session.is_transient = attach.transient
@@ -186,7 +186,9 @@ class Attachments:
             raise AttachRefused(_OTHER_CLUSTER)
         attach.ClearField("cluster")  # a mirror keeps the attach, and its source may change
 
-    async def _admit(self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, *, is_small: bool) -> Attachment:
+    async def _admit(
+        self, attach: meta_pb2.Attach, caller: RemoteCaller, connected: RemoteCaller, *, is_small: bool
+    ) -> AcceptedClient:
         """Attach within the limits of the caller's identity, and in its turn."""
         policy = self._permits.policy
         if b"@" in attach.subdir:
@@ -221,7 +223,7 @@ class Attachments:
         record = reads.session(self._txn, attach.session) if attach.session else None
         return record is not None and hmac.compare_digest(record.secret, attach.secret)
 
-    async def _path_meant(self, attach: meta_pb2.Attach, caller: Caller) -> bytes:
+    async def _path_meant(self, attach: meta_pb2.Attach, caller: RemoteCaller) -> bytes:
         """The path with `DIRECTORY@NAME` spelled out, if the caller finds no such name but such a snapshot."""
         names = components(attach.subdir)
         for at in [at for at, name in enumerate(names) if spelled_out(name)][:_SPELLINGS_MAX]:
@@ -230,7 +232,7 @@ class Attachments:
                 return b"/".join([*spelled, *names[at + 1 :]])
         return attach.subdir
 
-    async def _finds(self, attach: meta_pb2.Attach, caller: Caller, names: list[bytes]) -> bool:
+    async def _finds(self, attach: meta_pb2.Attach, caller: RemoteCaller, names: list[bytes]) -> bool:
         """Whether something is at this path, inside the caller's grants."""
         path = b"/".join(names)
         try:
@@ -248,8 +250,8 @@ class Attachments:
         return True
 
     async def _attach(
-        self, attach: meta_pb2.Attach, caller: Caller, connected: Caller, grant: Grant, sessions_max: int
-    ) -> Attachment:
+        self, attach: meta_pb2.Attach, caller: RemoteCaller, connected: RemoteCaller, grant: Grant, sessions_max: int
+    ) -> AcceptedClient:
         volume = self._volume(attach.volume)
         if attach.subdir and not attach.session and not attach.diagnostic:
             await self._role.reach(volume, attach.subdir)
@@ -281,7 +283,7 @@ class Attachments:
             )
             session.accept(attach)
             self._role.opened_here(session, attach)
-        return Attachment(session, volume, permit, forwarded)
+        return AcceptedClient(session, volume, permit, forwarded)
 
     async def _resume(self, attach: meta_pb2.Attach, permit: Permit) -> LiveSession:
         proof = attach.session, attach.secret, permit.subtree.volume, permit.caller.identity
@@ -317,7 +319,7 @@ class Attachments:
             raise AttachRefused(Ending(End.NOT_FOUND, "no-volume", detail, errno.ENOENT))
         return volume
 
-    async def _subtree(self, volume: Volume, grant: Grant, caller: Caller, way: Subtree | None = None) -> Subtree:
+    async def _subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, way: Subtree | None = None) -> Subtree:
         """`way`: of the grant that a token narrows."""
 
         def is_meant(one: Snapshot) -> bool:
@@ -332,7 +334,7 @@ class Attachments:
             top = self._directory(volume, grant.path, way, root_of(found[0]), found[1])
         return self._permits.subtree(grant, top)
 
-    async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: Caller) -> Inode:
+    async def _root(self, volume: Volume, path: bytes, subtree: Subtree, caller: RemoteCaller) -> Inode:
         """The directory that a session mounts."""
         try:
             return self._directory(volume, path, subtree)

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.core.model import Volume
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.serving.renewals import Renewals
@@ -34,7 +34,7 @@ class Forwarder:
     async def wait_for_capacity(self) -> None: ...
     async def reach(self, volume: Volume, path: bytes) -> None: ...
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> Forwarded | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         return await self._forwarding.open(attach, permit, connected)
 
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:

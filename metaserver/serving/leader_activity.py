@@ -39,7 +39,7 @@ _PERIOD_S: Final = _SLOTS * SLOT_S  # of the timeline: one full window
 TIMELINE_S: Final = 3600
 
 
-class Load(NamedTuple):
+class ProcessLoad(NamedTuple):
     """Of the leader's process: seconds, the CPU time in them, the syncs of its log, and their time."""
 
     span_s: float
@@ -49,7 +49,7 @@ class Load(NamedTuple):
 
 
 class _Slot(NamedTuple):
-    began: Load  # readings of the clocks and counters
+    began: ProcessLoad  # readings of the clocks and counters
     tallies: defaultdict[int, Tally]  # by volume, and ALL
 
 
@@ -87,9 +87,9 @@ class LeaderActivity:
     def _new_slot(self) -> _Slot:
         return _Slot(self._readings(), defaultdict(Tally))
 
-    def _readings(self) -> Load:
+    def _readings(self) -> ProcessLoad:
         syncs = self._resources.syncs()
-        return Load(self._clock(), self._cpu_clock(), sum(syncs.counts), syncs.sum_s)
+        return ProcessLoad(self._clock(), self._cpu_clock(), sum(syncs.counts), syncs.sum_s)
 
     # --- counting ---
 
@@ -127,9 +127,9 @@ class LeaderActivity:
         recent = self.load()
         return recent.cpu_s / max(recent.span_s, 5.0)
 
-    def load(self) -> Load:
+    def load(self) -> ProcessLoad:
         now, began = self._readings(), self._slots[0].began
-        load = Load._make([new - old for new, old in zip(now, began, strict=True)])
+        load = ProcessLoad._make([new - old for new, old in zip(now, began, strict=True)])
         return load._replace(span_s=max(load.span_s, 1.0))
 
     def recent(self, volume: int) -> Tally:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from keelfs.core.model import Volume
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.session.forwarding import Forwarded
@@ -35,7 +35,7 @@ class ServingRole(Protocol):
     async def reach(self, volume: Volume, path: bytes) -> None:
         """Return when no lease is in the way of a path from the volume's root."""
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> Forwarded | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         """See Forwarding. None: the mount gets, or has, a session of this node."""
 
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:

@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core.errors import CorruptState
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.activity.mount_reports import REPORT_BYTES_MAX
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.attachments import Attachments
@@ -79,7 +79,7 @@ class SessionStreams:
         self._former: dict[int, set[Stream]] = {}  # by session: streams that have ended, but whose leases have not
 
     async def begin(
-        self, raw: bytes, caller: Caller, watcher_of: Callable[[int], Stream] | None = None
+        self, raw: bytes, caller: RemoteCaller, watcher_of: Callable[[int], Stream] | None = None
     ) -> tuple[LiveSession, Stream] | Ending:
         """Attach a client with its first frame. Returns the session and its new stream, in which `attached` is already queued,
         or the reason for a refusal. `watcher_of`: for a client of a proxy, the proxy's watcher in a volume."""

@@ -16,8 +16,8 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core.entry import Item
-from keelfs.metaserver.access.caller import Caller
-from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, excess, largest, owner_of
+from keelfs.metaserver.access.caller import RemoteCaller
+from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, excess, largest, owner_of
 from keelfs.metaserver.limits.throttle import CHANGES_FIRST, DELAY_MAX_S, Throttle
 from keelfs.metaserver.session import open_files
 from keelfs.metaserver.session.cache_interest import CacheInterest
@@ -25,7 +25,7 @@ from keelfs.metaserver.session.endings import CACHES_AGAIN, OVERWATCHED, UNCACHE
 from keelfs.metaserver.session.lock_counts import LockCounts
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
-from keelfs.metaserver.session.streams import NUMBERS_CREDIT_S, Budget, Stream
+from keelfs.metaserver.session.streams import NUMBERS_CREDIT_S, Stream, StreamBudget
 from keelfs.metaserver.session.turns import ALONE, SHARED, UNLIMITED, Share
 from keelfs.protos.lease_times import LEASE_S
 
@@ -49,42 +49,42 @@ class Budgets:
     open_files: OpenFiles
     locks: LockCounts
     interest: CacheInterest
-    _by_name: dict[str, Budget] = field(default_factory=dict)
-    _parts: dict[tuple[Budget, Owner], Budget] = field(default_factory=dict)  # a directory's has no label
+    _by_name: dict[str, StreamBudget] = field(default_factory=dict)
+    _parts: dict[tuple[StreamBudget, TokenOwner], StreamBudget] = field(default_factory=dict)  # a directory's has no label
     _throttles: dict[Hashable, Throttle] = field(default_factory=dict)
-    _connected: set[Budget] = field(default_factory=set)  # of identities
-    _places: set[Budget] = field(default_factory=set)  # with streams: those of directories, and of certificates
+    _connected: set[StreamBudget] = field(default_factory=set)  # of identities
+    _places: set[StreamBudget] = field(default_factory=set)  # with streams: those of directories, and of certificates
     _ended: deque[tuple[float, Stream]] = field(default_factory=deque)
 
-    def of(self, caller: Caller) -> Budget:
+    def of(self, caller: RemoteCaller) -> StreamBudget:
         """The narrowest budget. Keep it only while it counts a stream or an attach."""
         budget = self._of_identity(caller)
         owner = owner_of(caller)
-        for part in (Owner(owner.place), owner) if owner != CERTIFICATE else ():
+        for part in (TokenOwner(owner.place), owner) if owner != CERTIFICATE else ():
             if (budget, part) not in self._parts:
-                self._parts[budget, part] = Budget(budget.share, budget.levels, part)
+                self._parts[budget, part] = StreamBudget(budget.share, budget.levels, part)
             budget = self._parts[budget, part]
         return budget
 
-    def _of_identity(self, caller: Caller) -> Budget:
+    def _of_identity(self, caller: RemoteCaller) -> StreamBudget:
         own = self._named(caller.name, caller)
         return self._named(f"{caller.name}/", caller) if own.is_admin and caller.limit is not None else own
 
-    def throttle_of(self, caller: Caller, session: int) -> Throttle:
+    def throttle_of(self, caller: RemoteCaller, session: int) -> Throttle:
         client = session if caller.insecure else (caller.name, owner_of(caller), caller.address)
         first_max = math.inf if caller.insecure else CHANGES_FIRST
         return self._throttles.setdefault(client, Throttle(changes_max=first_max, first_max=first_max))
 
-    def set_admin(self, caller: Caller, is_admin: bool) -> None:
+    def set_admin(self, caller: RemoteCaller, is_admin: bool) -> None:
         """Note whether the caller's name has the role admin."""
         self._named(caller.name, caller).is_admin = is_admin
 
-    def _named(self, name: str, caller: Caller) -> Budget:
+    def _named(self, name: str, caller: RemoteCaller) -> StreamBudget:
         if name not in self._by_name:
-            self._by_name[name] = Budget(Share(self.clock, UNLIMITED if caller.insecure else SHARED))
+            self._by_name[name] = StreamBudget(Share(self.clock, UNLIMITED if caller.insecure else SHARED))
         return self._by_name[name]
 
-    def join(self, budget: Budget, stream: Stream) -> None:
+    def join(self, budget: StreamBudget, stream: Stream) -> None:
         stream.lane.throttle.streams += 1
         for one in budget.levels:
             one.streams.add(stream)
@@ -164,7 +164,7 @@ class Budgets:
         """Enforce the limits on sums. `fence(session, why)` closes a session. `every` includes the sessions that this node
         forwards: they open files here too."""
         self._forget_ended()
-        sessions: dict[Budget, dict[int, Caller]] = {}
+        sessions: dict[StreamBudget, dict[int, RemoteCaller]] = {}
         for session in every:
             if session.permit is not None:
                 sessions.setdefault(self._of_identity(session.permit.caller), {})[session.id] = session.permit.caller
@@ -186,7 +186,7 @@ class Budgets:
                 for stream in largest(own, count, part):
                     stream.end(OVERWATCHED)
 
-    def _limit_open_files(self, callers: dict[int, Caller], fence: Callable[[int, str], None]) -> None:
+    def _limit_open_files(self, callers: dict[int, RemoteCaller], fence: Callable[[int, str], None]) -> None:
         count = self.open_files.count_of_session
         self.open_files.restrict(callers, False)
         for own, _ in _excess(callers, count, OPEN_MAX):
@@ -196,14 +196,14 @@ class Budgets:
                 if count(number) > open_files.RESTRICTED_MAX:  # thousands of modest mounts are not an attack
                     fence(number, f"the sessions of its identity have more than {OPEN_FENCED} files open")
 
-    async def _limit_locks(self, budget: Budget, callers: dict[int, Caller]) -> None:
+    async def _limit_locks(self, budget: StreamBudget, callers: dict[int, RemoteCaller]) -> None:
         counts = {one: self.locks.count(one) async for one in budget.share.paced(callers)}
         self.locks.restrict(callers, False)
         for own, _ in _excess(callers, counts.__getitem__, LOCKS_MAX):
             self.locks.restrict(own, True)
 
 
-def _excess(callers: dict[int, Caller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
+def _excess(callers: dict[int, RemoteCaller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
     """`excess`, for sessions."""
     if sum(map(size, callers)) < limit:
         return []

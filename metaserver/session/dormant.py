@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from keelfs.core.model import CLOSING, Session
+from keelfs.core.model import CLOSING, SessionRecord
 
 KEPT_S: Final = 14 * 86_400.0
 #: A session weighs SESSION_WEIGHT, and one more for each result that it keeps. So there are at most 8,192.
@@ -41,7 +41,7 @@ class DormantSessions:
     def __iter__(self) -> Iterator[int]:
         return iter(self._kept)
 
-    def add(self, record: Session) -> None:
+    def add(self, record: SessionRecord) -> None:
         self.remove(record.session)
         if record.dormant == CLOSING:
             self.closing.add(record.session)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.sessions import LiveSession
@@ -45,7 +45,7 @@ class Forwarded(Protocol):
 class Forwarding(Protocol):
     """All such mounts of a node."""
 
-    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: Caller) -> Forwarded | None:
+    async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
         """`connected`: the caller without its token. None: the mount gets, or has, a session of this node. Raises
         AttachRefused."""
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Session
+from keelfs.core.model import SessionRecord
 from keelfs.metaserver.replica.observers import Observers
 
 #: Local sessions have numbers that no logged session will ever have.
@@ -21,14 +21,14 @@ class LocalSessions:
     """Implements SessionLog. `observers` are told as if the operations were logged."""
 
     def __init__(self, now_ns: int) -> None:
-        self.records: Final[dict[int, Session]] = {}
+        self.records: Final[dict[int, SessionRecord]] = {}
         self.observers: Final = Observers()
         self._numbers = itertools.count(FIRST_SESSION + now_ns)  # a later leader uses other numbers
 
     async def call(self, op: ops.Op) -> Result:
         if isinstance(op, ops.OpenSession):
             number = next(self._numbers)
-            self.records[number] = Session(number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity)
+            self.records[number] = SessionRecord(number, op.volume, op.root, op.secret, op.client, 0, 0, op.identity)
             result = Result(first=number)
         else:
             assert isinstance(op, ops.CloseSession)

@@ -29,7 +29,7 @@ from keelfs.core.model import Inode
 from keelfs.core.operations import types_that
 from keelfs.core.snapshots import catalog
 from keelfs.core.snapshots.namespace import WithSnapshots, root_of, split
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.access.policy import Denied, Policy
@@ -67,7 +67,7 @@ class Permits:
         self._secret = secrets.token_bytes(32)
         self._generations: defaultdict[int, int] = defaultdict(int)  # by volume; see Subtree
 
-    def authenticate(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
+    def authenticate(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         """The client whose grants apply to a stream. Raises Denied."""
         if attach.token:
             return self._token_bearer(attach, connected)
@@ -81,7 +81,7 @@ class Permits:
             limit = grants.decode(client.grant_json)
         except FsError as error:
             raise Denied(f"the mirror must say whom it serves, but {error.detail}") from error
-        return Caller(
+        return RemoteCaller(
             client.identity,
             client.address,
             connected.expires_s,
@@ -91,7 +91,7 @@ class Permits:
             issuer=client.issuer,
         )
 
-    def _token_bearer(self, attach: meta_pb2.Attach, connected: Caller) -> Caller:
+    def _token_bearer(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         if connected.insecure:
             raise Denied("this server runs without TLS, so it cannot verify a token; connect without the token")
         if attach.relayed:
@@ -100,7 +100,7 @@ class Permits:
 
         return self.policy.verified(partial(tokens.verify, volume=attach.volume), attach.token, connected.address)
 
-    def outer_grant(self, caller: Caller, volume: str, path: bytes) -> Grant | None:
+    def outer_grant(self, caller: RemoteCaller, volume: str, path: bytes) -> Grant | None:
         """The grant that a token narrows, if it names users. They must be able to reach the token's directory: otherwise a
         token would lead past a directory that they may not search. Raises Denied."""
         if caller.limit is None:
@@ -143,7 +143,7 @@ class Permits:
         """Why the session's stream must end; None if it may go on. With PERMISSION_DENIED, the session must end too."""
         permit = session.permit
         if permit is None:  # its client has not reached this leader yet
-            name = Caller(session.identity).name
+            name = RemoteCaller(session.identity).name
             return denied(Denied(f"{name} has no grant")) if name and not self.policy.grants_of_name(name) else None
         try:
             grant = self.policy.mount_grant(permit.caller, permit.volume, permit.path)

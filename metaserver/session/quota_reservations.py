@@ -48,7 +48,7 @@ Accounts = tuple[tuple[bytes, int], ...]
 
 
 @dataclass(eq=False, slots=True)
-class Pool:
+class GrantedPool:
     """Quota granted to one session. `accounts`: the keys of the accounts whose limits apply, each with the number of times that
     it is charged for a byte."""
 
@@ -83,9 +83,9 @@ class Reservations:
         self.unlimited: set[int] = set()  # volumes that certainly have no limits, neither on bytes nor on inodes
         self.owners_unlimited: set[int] = set()  # volumes that certainly have no limits for users or groups
         self.changes = 0  # counts changes of limits
-        self._pools: dict[int, Pool] = {}
-        self._by_session: dict[int, dict[Accounts, Pool]] = {}
-        self._by_account: dict[bytes, set[Pool]] = {}
+        self._pools: dict[int, GrantedPool] = {}
+        self._by_session: dict[int, dict[Accounts, GrantedPool]] = {}
+        self._by_account: dict[bytes, set[GrantedPool]] = {}
         self._held: dict[bytes, int] = {}  # bytes held by all its pools
         self._leaving: dict[tuple[int, int], tuple[int, int]] = {}  # (session, seq) of a commit -> pool, bytes
         self._next = clock_ns()  # so that no pool has the number of an earlier leadership's pool
@@ -228,17 +228,17 @@ class Reservations:
         headroom = quotas.headroom_of_volume(self._txn, volume)
         return headroom.bytes is not None or (inodes and headroom.inodes is not None)
 
-    def _pool(self, session: int, accounts: Accounts) -> Pool:
+    def _pool(self, session: int, accounts: Accounts) -> GrantedPool:
         mine = self._by_session.setdefault(session, {})
         pool = mine.get(accounts)
         if pool is None:
-            pool = mine[accounts] = self._pools[self._next] = Pool(self._next, session, accounts)
+            pool = mine[accounts] = self._pools[self._next] = GrantedPool(self._next, session, accounts)
             self._next += 1
             for key, _ in accounts:
                 self._by_account.setdefault(key, set()).add(pool)
         return pool
 
-    def _change(self, pool: Pool, size: int) -> None:
+    def _change(self, pool: GrantedPool, size: int) -> None:
         pool.held += size
         for key, times in pool.accounts:
             held = self._held.get(key, 0) + times * size
@@ -247,7 +247,7 @@ class Reservations:
             else:
                 self._held.pop(key, None)
 
-    def _others_may_return(self, pool: Pool, accounts: Iterable[bytes]) -> bool:
+    def _others_may_return(self, pool: GrantedPool, accounts: Iterable[bytes]) -> bool:
         """Ask the other sessions with reservations in these accounts to return what they do not use, except those that have
         just confirmed their need. Returns whether to wait for answers."""
         now, waiting = self._clock(), False

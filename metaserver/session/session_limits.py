@@ -24,7 +24,7 @@ class Occupant(NamedTuple):
     permit: Permit | None
 
 
-class Part(NamedTuple):
+class SessionShare(NamedTuple):
     """The sessions of a token or a directory, which must leave `reserve` of a limit to others."""
 
     reserve: int
@@ -38,7 +38,7 @@ class SessionLimit(NamedTuple):
     most: int
     counts: Callable[[Occupant], bool]
     whose: str
-    parts: tuple[Part, ...] = ()  # the narrowest first
+    parts: tuple[SessionShare, ...] = ()  # the narrowest first
 
 
 def of_name(policy: Policy, name: str, sessions_max: int) -> int:
@@ -67,7 +67,7 @@ def of_permit(policy: Policy, permit: Permit, name_max: int) -> list[SessionLimi
     return [SessionLimit(most, counts, caller.name, _parts(permit, most)) for most, counts in limits if most]
 
 
-def _parts(permit: Permit, most: int) -> tuple[Part, ...]:
+def _parts(permit: Permit, most: int) -> tuple[SessionShare, ...]:
     owner, (of_token, of_place) = owner_of(permit.caller), reserves(most)
     if owner == CERTIFICATE:
         return ()
@@ -78,4 +78,4 @@ def _parts(permit: Permit, most: int) -> tuple[Part, ...]:
     def has_place(one: Occupant) -> bool:
         return one.permit is not None and owner_of(one.permit.caller).place == owner.place
 
-    return Part(of_token, has_token, "this token"), Part(of_place, has_place, "the directory of this token")
+    return SessionShare(of_token, has_token, "this token"), SessionShare(of_place, has_place, "the directory of this token")

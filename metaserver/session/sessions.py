@@ -27,7 +27,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.shares import leaves_reserve
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Ino, Session
+from keelfs.core.model import Ino, SessionRecord
 from keelfs.metaserver.access.permit import Permit
 from keelfs.metaserver.activity.mount_reports import MountReports
 from keelfs.metaserver.errors import MetaserverError
@@ -96,7 +96,7 @@ class LiveSession:
         "volume",
     )
 
-    def __init__(self, record: Session, last_contact_s: float, *, awaited: bool) -> None:
+    def __init__(self, record: SessionRecord, last_contact_s: float, *, awaited: bool) -> None:
         self.id = record.session
         self.is_transient = False  # as its last attach has said
         self.volume = record.volume
@@ -172,7 +172,7 @@ class Sessions:
     def __init__(
         self,
         writes: SessionLog,
-        record_of: Callable[[int], Session | None],
+        record_of: Callable[[int], SessionRecord | None],
         clock: Callable[[], float],
         owner: SessionOwner,
         *,
@@ -197,7 +197,7 @@ class Sessions:
         self._owner = owner
         self.dormant: Final = DormantSessions(clock)
 
-    def load(self, records: Iterable[Session]) -> None:
+    def load(self, records: Iterable[SessionRecord]) -> None:
         """Load sessions from the state: all at the start of a leadership, or those of a volume that has arrived."""
         now = self._clock()
         for record in records:

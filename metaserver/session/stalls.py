@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
-from keelfs.metaserver.access.caller import Caller, name_of
+from keelfs.metaserver.access.caller import RemoteCaller, name_of
 from keelfs.metaserver.limits.owners import CERTIFICATE, owner_of
 from keelfs.metaserver.session.endings import Ending
 from keelfs.protos import admin_pb2
@@ -62,7 +62,7 @@ class Stalls:
     def listed(self) -> list[admin_pb2.RecentStall]:
         return [admin_pb2.RecentStall(stall=one, age_s=int(self._clock() - at_s)) for at_s, one in self._recent()]
 
-    def refusal(self, caller: Caller, session: int, *, is_open: bool) -> Ending | None:
+    def refusal(self, caller: RemoteCaller, session: int, *, is_open: bool) -> Ending | None:
         """Why the caller may not use this session now. `is_open`: it is neither new nor dormant."""
         if not self._stalls:
             return None

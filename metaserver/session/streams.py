@@ -13,7 +13,7 @@ from typing import Final
 from keelfs.base.shares import leaves_reserve
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
-from keelfs.metaserver.limits.owners import CERTIFICATE, Owner, reserves
+from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, reserves
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER
@@ -30,12 +30,12 @@ CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 
 
 @dataclass(slots=True, eq=False)
-class Budget:
+class StreamBudget:
     """Of an identity, of its tokens for one directory, or of one token. `above`: those that include it, the widest first."""
 
     share: Share
-    above: tuple[Budget, ...] = ()
-    token: Owner = CERTIFICATE
+    above: tuple[StreamBudget, ...] = ()
+    token: TokenOwner = CERTIFICATE
     is_admin: bool = False
     streams: set[Stream] = field(default_factory=set)  # including those that ended less than a lease period ago
     attaching: int = 0
@@ -46,11 +46,11 @@ class Budget:
         self.clones = asyncio.Semaphore(CLONES_MAX[len(self.above)])
 
     @property
-    def levels(self) -> tuple[Budget, ...]:
+    def levels(self) -> tuple[StreamBudget, ...]:
         """The identity's budget first, and this one last."""
         return (*self.above, self)
 
-    def has_capacity(self, used: Callable[[Budget], int], most: int) -> bool:
+    def has_capacity(self, used: Callable[[StreamBudget], int], most: int) -> bool:
         """Whether one more fits into the identity's limit, and leaves its other tokens their reserve."""
         identity, *parts = self.levels
         free = most - used(identity)
@@ -73,7 +73,7 @@ class Stream(Outbox):
         self,
         volume: int,
         session: int,
-        budget: Budget,
+        budget: StreamBudget,
         throttle: Throttle,
         *,
         in_flight_max: int,

@@ -35,7 +35,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
-from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, Owner, excess
+from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, TokenOwner, excess
 from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.weights import UNIT_S
 from keelfs.metaserver.session.endings import OVERFULL
@@ -82,7 +82,7 @@ class Share:
         self.intake_s = 0.0  # spent on receiving frames since its last turn
         self.writes = 0
         self.held_bytes = 0
-        self.held_by: Final[dict[Owner, int]] = {}
+        self.held_by: Final[dict[TokenOwner, int]] = {}
         self.memory_bytes = 0
         self.large_lanes: Final[dict[Lane, float]] = {}  # the lanes that count in `memory_bytes`, and since when
         self.is_due = False  # a round is scheduled, and new work waits for it
@@ -91,8 +91,8 @@ class Share:
         self.write_blocked: Final[FairQueue[Lane]] = FairQueue()  # were next, but found the write queue full
         self.recalled: Final[FairQueue[Lane]] = FairQueue()  # are in one of the other two as well
         self.turn_ended: Final = asyncio.Event()  # never stays set
-        self._tasks: FairQueue[tuple[Owner, asyncio.Future[None]]] = FairQueue()
-        self._preferred: Owner | None = None  # whose recalled lane had the last turn
+        self._tasks: FairQueue[tuple[TokenOwner, asyncio.Future[None]]] = FairQueue()
+        self._preferred: TokenOwner | None = None  # whose recalled lane had the last turn
 
     @property
     def has_work(self) -> bool:
@@ -127,7 +127,7 @@ class Share:
             self.is_due = True
             asyncio.get_running_loop().call_soon(self._round)
 
-    async def turn(self, token: Owner = CERTIFICATE) -> None:
+    async def turn(self, token: TokenOwner = CERTIFICATE) -> None:
         """Wait until a task may work for this identity. It must charge its time."""
         if self.is_due:
             future = asyncio.get_running_loop().create_future()
@@ -204,7 +204,7 @@ class Lane:
         stream: Outbox,
         in_flight_max: int,
         on_error: Callable[[Exception], None],
-        token: Owner = CERTIFICATE,
+        token: TokenOwner = CERTIFICATE,
         throttle: Throttle | None = None,
     ) -> None:
         self.token: Final = token

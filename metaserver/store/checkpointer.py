@@ -65,7 +65,7 @@ class Beside(Protocol):
     def written(self) -> None: ...
 
 
-class Timer(Protocol):
+class CheckpointTimer(Protocol):
     def cancel(self) -> None:
         """The call will not happen."""
 
@@ -78,7 +78,7 @@ class Checkpointer:
         on_durable: Callable[[int], None],
         on_failed: Callable[[StoreError], None],
         bounds: CheckpointBounds = CheckpointBounds(),
-        call_later: Callable[[float, Callable[[], None]], Timer] | None = None,
+        call_later: Callable[[float, Callable[[], None]], CheckpointTimer] | None = None,
         beside: Beside | None = None,
     ) -> None:
         """`call_later` is the timer: that of the running loop, unless a test provides its own."""
@@ -196,7 +196,7 @@ class Checkpointer:
             if not self._closing:
                 await self._attempt()
 
-    def _arm(self) -> Timer:
+    def _arm(self) -> CheckpointTimer:
         call_later = self._call_later or asyncio.get_running_loop().call_later
         return call_later(self._bounds.interval_s, self._due.set)
 

@@ -45,7 +45,7 @@ def create(data: Path) -> None:
             fresh.unlink()
         with lmdb.open(str(fresh), subdir=False, lock=False, map_size=1 << 20, mode=0o600, lib_version=ENGINE) as env:
             with env.begin(write=True) as txn:
-                txn.put(record.KEY, record.pack(record.Record(0)))
+                txn.put(record.KEY, record.pack(record.StoreRecord(0)))
             extend_to_last_page(fresh, env)
         fresh.rename(data)
         sync_directory(data.parent, strict=True)

@@ -25,7 +25,7 @@ from keelfs.metaserver.store.lmdb_errors import translated
 from keelfs.metaserver.store.overlay import Change
 from keelfs.metaserver.store.pacing import rest
 from keelfs.metaserver.store.pairs import Pair
-from keelfs.metaserver.store.record import Record
+from keelfs.metaserver.store.record import StoreRecord
 
 _COMMIT_BYTES: Final = 4 << 20
 _SYNC_BYTES: Final = 32 << 20
@@ -34,7 +34,7 @@ _SYNC_BYTES: Final = 32 << 20
 class IncomingFile:
     """Implements api.Incoming."""
 
-    def __init__(self, path: Path, new: Record, map_bytes: int) -> None:
+    def __init__(self, path: Path, new: StoreRecord, map_bytes: int) -> None:
         """Raises StoreFull, StoreError."""
         self.path = path
         self.index = new.index

@@ -35,7 +35,7 @@ from keelfs.metaserver.store.pacing import STRETCH_KEYS
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
 from keelfs.metaserver.store.residency import ResidentReads
 from keelfs.metaserver.store.spool import Spool
-from keelfs.metaserver.store.view import Source, View
+from keelfs.metaserver.store.view import BaseData, View
 
 _T = TypeVar("_T")
 
@@ -137,7 +137,7 @@ class LayeredStore:
         """The changes in memory, the newest first. Another thread may look up single keys, and gets no consistent state."""
         return [layer.changes for layer in (self._hot, self._frozen) if layer is not None]
 
-    def disk_reader(self) -> Source:
+    def disk_reader(self) -> BaseData:
         """Like LmdbStore.reader."""
         return self._disk.reader()
 

@@ -42,7 +42,7 @@ from keelfs.metaserver.store.lmdb_errors import translate, translated
 from keelfs.metaserver.store.pacing import rest, sorted_runs
 from keelfs.metaserver.store.page_walk import PageFile, undo_lost_commit
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
-from keelfs.metaserver.store.record import Record
+from keelfs.metaserver.store.record import StoreRecord
 from keelfs.metaserver.store.spool import Spool, remove_leftovers
 from keelfs.metaserver.store.state_copy import CopyPipe
 
@@ -194,11 +194,11 @@ class LmdbStore:
         """
         self._writing = True
         try:
-            self._write(changes, Record(index, digest))
+            self._write(changes, StoreRecord(index, digest))
         finally:
             self._writing = False
 
-    def _write(self, changes: Mapping[bytes, bytes | None], new: Record) -> None:
+    def _write(self, changes: Mapping[bytes, bytes | None], new: StoreRecord) -> None:
         with translated(self._path):
             self._release_pages()
             txn = self._env.begin(write=True)
@@ -251,7 +251,7 @@ class LmdbStore:
 
     def receive(self, index: int, digest: bytes) -> IncomingFile:
         """Start receiving a state in a file beside this one's; see IncomingFile."""
-        return IncomingFile(_incoming(self._data), Record(index, digest), self._map_bytes)
+        return IncomingFile(_incoming(self._data), StoreRecord(index, digest), self._map_bytes)
 
     def adopt(self, incoming: IncomingFile) -> None:
         """See api.Store.adopt. The rename switches atomically from the old state to the new one.
@@ -338,7 +338,7 @@ class LmdbStore:
             with suppress(lmdb.Error):  # the store was closed first
                 txn.abort()
 
-    def _read_record(self) -> Record:
+    def _read_record(self) -> StoreRecord:
         return record.parse(self._path, self._txn.get(record.KEY))
 
     def _end_readers(self) -> None:
@@ -350,7 +350,7 @@ class LmdbStore:
 
 
 class DiskReader:
-    """One read transaction for use in another thread; implements view.Source."""
+    """One read transaction for use in another thread; implements view.BaseData."""
 
     def __init__(self, path: Path, env: lmdb.Environment, on_closed: Callable[[DiskReader], None]) -> None:
         self.file_bytes: Final = _file_bytes(env)  # when the reader began

@@ -152,7 +152,7 @@ class MemoryStore:
 
 
 class _Pairs:
-    """A view.Source."""
+    """A view.BaseData."""
 
     def __init__(self, pairs: list[Pair]) -> None:
         self._pairs: list[Pair] | None = pairs

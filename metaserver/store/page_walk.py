@@ -59,7 +59,7 @@ class Leaf(NamedTuple):
     node_bytes: list[int]
 
 
-class Span(NamedTuple):
+class PageSpan(NamedTuple):
     """One page has the keys from `low` to before `high` (None: no end), and `last` is its greatest. `large`: the values that
     lie on pages of their own, as the first page and their count."""
 
@@ -165,7 +165,7 @@ class PageFile:
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             number, depth = _child_at(page, offsets[child]), depth + 1
 
-    def span_around(self, key: bytes, before_read: Callable[[int], None]) -> Span:
+    def span_around(self, key: bytes, before_read: Callable[[int], None]) -> PageSpan:
         """Of the page that `key` is on, or would be on. `before_read` gets the number of each page, and may raise."""
         number, low, high = self.meta.roots[1], b"", None
         for depth in range(_DEPTH_MAX):
@@ -177,7 +177,7 @@ class PageFile:
                 break
             if not flags & _BRANCH:
                 large = {_key_at(page, at): self._large(page, at) for at in offsets if page[at + 4] & _BIG_VALUE}
-                return Span(low, high, _key_at(page, offsets[-1]), large)
+                return PageSpan(low, high, _key_at(page, offsets[-1]), large)
             self._branches[number] = read
             child = bisect_right(offsets, key, lo=1, key=partial(_key_at, page)) - 1
             low = _key_at(page, offsets[child]) if child else low

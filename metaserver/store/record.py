@@ -20,16 +20,16 @@ _MAGIC: Final = b"KEEL"
 _FIXED: Final = struct.Struct(">4sIQ")
 
 
-class Record(NamedTuple):
+class StoreRecord(NamedTuple):
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     digest: bytes = NO_DIGEST
 
 
-def pack(record: Record) -> bytes:
+def pack(record: StoreRecord) -> bytes:
     return _FIXED.pack(_MAGIC, FORMAT_VERSION, record.index) + record.digest
 
 
-def parse(path: Path, value: bytes | None) -> Record:
+def parse(path: Path, value: bytes | None) -> StoreRecord:
     """Raises StoreCorrupt, StoreVersion; `path` is for their texts."""
     if value is None or len(value) < _FIXED.size or value[:4] != _MAGIC:
         raise StoreCorrupt(f"{path} is an LMDB file, but not a KeelFS metadata store: it lacks the format record")
@@ -39,4 +39,4 @@ def parse(path: Path, value: bytes | None) -> Record:
     digest = value[_FIXED.size : _FIXED.size + DIGEST_BYTES]
     if len(digest) != DIGEST_BYTES:
         raise StoreCorrupt(f"{path}: the format record ends within the digest")
-    return Record(int(index), digest)
+    return StoreRecord(int(index), digest)

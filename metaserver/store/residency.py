@@ -17,7 +17,7 @@ from typing import Final
 
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.store.errors import StoreCorrupt, WouldBlock
-from keelfs.metaserver.store.page_walk import PageFile, Span
+from keelfs.metaserver.store.page_walk import PageFile, PageSpan
 from keelfs.metaserver.store.pairs import Pair
 
 #: A page that was in memory counts as such for this long. Finding a page takes some 25 µs, and finding it again 1 µs.
@@ -26,7 +26,7 @@ _KNOWN_MAX: Final = 4096
 #: One attempt looks for so many pages at most, which bounds its time.
 WALKS_MAX: Final = 256
 
-_UNKNOWN: Final = Span(b"", None, b"", {})
+_UNKNOWN: Final = PageSpan(b"", None, b"", {})
 
 _libc: Final = ctypes.PyDLL(None, use_errno=True)  # these calls do not block, so they keep the interpreter lock
 _libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
@@ -42,7 +42,7 @@ class _Pages:
         self.ends_s: Final = time.monotonic() + KNOWN_S
         self.file: Final = PageFile(path)
         self.lows: Final[list[bytes]] = []  # of `spans`, ascending
-        self.spans: Final[list[Span]] = []
+        self.spans: Final[list[PageSpan]] = []
         self._address: int = _libc.mmap(None, self.file.size, 0, mmap.MAP_SHARED, self.file.fileno(), 0)  # never touched
         if self._address == ctypes.c_void_p(-1).value:
             self.file.close()
@@ -97,20 +97,20 @@ class ResidentReads:
             span = self._scanned(span.high, prefix)
         return self._walk(self._disk.scan(prefix, after), span, prefix)
 
-    def _walk(self, pairs: Iterator[Pair], span: Span, prefix: bytes) -> Iterator[Pair]:
+    def _walk(self, pairs: Iterator[Pair], span: PageSpan, prefix: bytes) -> Iterator[Pair]:
         for pair in pairs:
             yield pair
             if span.high is not None and pair[0] >= span.last:  # the cursor is about to enter the next page
                 span = self._scanned(span.high, prefix)
 
-    def _scanned(self, start: bytes, prefix: bytes) -> Span:
+    def _scanned(self, start: bytes, prefix: bytes) -> PageSpan:
         span = self._span(start)
         for key, large in span.large.items():
             if key >= start and key.startswith(prefix) and self._pages is not None:
                 self._pages.require(*large)
         return span
 
-    def _span(self, key: bytes) -> Span:
+    def _span(self, key: bytes) -> PageSpan:
         if (pages := self._pages) is None:
             return _UNKNOWN
         at = bisect_right(pages.lows, key)

@@ -27,7 +27,7 @@ _FIRST_PAGE: Final = 16
 _BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
 
 
-class Source(Protocol):
+class BaseData(Protocol):
     """The data below the changes."""
 
     def copy(self) -> Iterator[bytes] | None:
@@ -47,7 +47,7 @@ class View:
     """Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread at a time. Any thread
     may call `close`."""
 
-    def __init__(self, source: Source, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
+    def __init__(self, source: BaseData, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
         """`changes` must belong to this view alone."""
         self._source = source
         self._changes = changes

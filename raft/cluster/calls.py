@@ -11,7 +11,7 @@ from keelfs.raft.answers import Done
 from keelfs.raft.errors import Stopped
 
 
-class Call:
+class PendingCall:
     """The token that the node returns with its answer. `done` gets the result or an error; `size` is in bytes."""
 
     __slots__ = ("done", "hint", "size")
@@ -22,13 +22,13 @@ class Call:
         self.size = size
 
 
-class Calls:
+class PendingCalls:
     def __init__(self) -> None:
         #: Why new calls are refused, or None.
         self.stopped: str | None = "the replicator was not started"
-        self.open: set[Call] = set()
+        self.open: set[PendingCall] = set()
         self.open_bytes = 0
-        self._reads: list[tuple[int, int, Call]] = []  # a heap, by the index that each read waits for
+        self._reads: list[tuple[int, int, PendingCall]] = []  # a heap, by the index that each read waits for
         self._order = itertools.count()
         self._drained: asyncio.Event | None = None
 
@@ -37,15 +37,15 @@ class Calls:
         if self.stopped is not None:
             raise Stopped(self.stopped)
 
-    def add(self, done: Done, hint: object | None = None, size: int = 0) -> Call:
-        call = Call(done, hint, size)
+    def add(self, done: Done, hint: object | None = None, size: int = 0) -> PendingCall:
+        call = PendingCall(done, hint, size)
         self.open.add(call)
         self.open_bytes += size
         return call
 
     def answer(self, token: object, outcome: object) -> None:
         """Does nothing for a call that `fail_all` has answered: the node may still return its token."""
-        assert isinstance(token, Call)
+        assert isinstance(token, PendingCall)
         if token in self.open:
             self.open.discard(token)
             self.open_bytes -= token.size
@@ -55,7 +55,7 @@ class Calls:
 
     def hold_read(self, token: object, index: int) -> None:
         """Answer a read when the state has reached `index`."""
-        assert isinstance(token, Call)
+        assert isinstance(token, PendingCall)
         heapq.heappush(self._reads, (index, next(self._order), token))
 
     def serve_reads(self, applied: int) -> None:

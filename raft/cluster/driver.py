@@ -19,7 +19,7 @@ from typing import Final, Protocol, TypeVarTuple
 
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
-from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.errors import ReplicationError, Stopped
@@ -48,7 +48,9 @@ class NodeDriver:
     #: Set by the owner before any input. The node is made last, because its transport and its events need the driver.
     node: RaftNode
 
-    def __init__(self, owner: DriverOwner, state: StateMachine, calls: Calls, syncer: Syncer, batch_bytes_max: int) -> None:
+    def __init__(
+        self, owner: DriverOwner, state: StateMachine, calls: PendingCalls, syncer: Syncer, batch_bytes_max: int
+    ) -> None:
         self.owner = owner
         #: Handlers of the node's events that have not run yet.
         self.events: deque[Callable[[], None]] = deque()
@@ -62,7 +64,7 @@ class NodeDriver:
         self._batch_bytes_max = batch_bytes_max
         self._loop = asyncio.get_running_loop()
         self._closed = False
-        self._proposals: deque[tuple[bytes, Call]] = deque()
+        self._proposals: deque[tuple[bytes, PendingCall]] = deque()
         self._inputs: deque[Callable[[], None]] = deque()  # wait for the end of a sync
         self._handling = False
         self._flush_due = False  # there was an input or a proposal since the last flush began
@@ -82,11 +84,11 @@ class NodeDriver:
 
     # -- inputs ----------------------------------------------------------------------------------------------------------------
 
-    def propose(self, payload: bytes, call: Call) -> None:
+    def propose(self, payload: bytes, call: PendingCall) -> None:
         self._proposals.append((payload, call))
         self._flush_soon()
 
-    def read(self, call: Call) -> None:
+    def read(self, call: PendingCall) -> None:
         """Start to confirm a read at once."""
         self._read_at = time.monotonic()
         self.call(self.node.read, call)

@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.raft.api import UNFINISHED, StateMachine
-from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.errors import ReplicationError, StateWrong, Stopped
-from keelfs.raft.log.record import DATA, MARKER, NOOP, Entry
+from keelfs.raft.log.record import DATA, MARKER, NOOP, LogEntry
 from keelfs.raft.membership import Membership
 from keelfs.raft.peer.peer_transport import PeerTransport
 
@@ -40,7 +40,7 @@ class EventHandler:
         self,
         name: str,
         state: StateMachine,
-        calls: Calls,
+        calls: PendingCalls,
         driver: NodeDriver,
         transport: PeerTransport,
         membership: Membership,
@@ -62,7 +62,7 @@ class EventHandler:
 
     # -- the node's events -----------------------------------------------------------------------------------------------------
 
-    def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
+    def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
         self._events.extend([partial(self._apply, entry, token) for entry, token in entries])
 
     def rejected(self, token: object, error: ReplicationError) -> None:
@@ -90,7 +90,7 @@ class EventHandler:
 
     # -- their handlers --------------------------------------------------------------------------------------------------------
 
-    def _apply(self, entry: Entry, token: object | None) -> None:
+    def _apply(self, entry: LogEntry, token: object | None) -> None:
         if self._broken:
             return
         try:
@@ -109,9 +109,9 @@ class EventHandler:
         if token is not None:
             self._calls.answer(token, result)
 
-    def _apply_one(self, entry: Entry, token: object | None) -> object:
+    def _apply_one(self, entry: LogEntry, token: object | None) -> object:
         if entry.kind == DATA:
-            hint = token.hint if isinstance(token, Call) else None
+            hint = token.hint if isinstance(token, PendingCall) else None
             return self._state.apply(entry.index, entry.term, entry.payload, hint)
         if entry.kind == MARKER:
             self._state.mark(entry.index, entry.payload)

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
-from keelfs.raft.cluster.calls import Calls
+from keelfs.raft.cluster.calls import PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.cluster.events import EventHandler
 from keelfs.raft.consensus.messages import ImageMeta
@@ -23,7 +23,9 @@ T = TypeVar("T")
 class ImageInstaller:
     """Implements ImageOwner."""
 
-    def __init__(self, state: StateMachine, raft_log: RaftLog, calls: Calls, driver: NodeDriver, events: EventHandler) -> None:
+    def __init__(
+        self, state: StateMachine, raft_log: RaftLog, calls: PendingCalls, driver: NodeDriver, events: EventHandler
+    ) -> None:
         self._state = state
         self._raft_log = raft_log
         self._calls = calls

@@ -28,7 +28,7 @@ from typing import Any, Final
 from keelfs.base.log import get_logger
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import PeerProgress, ReplicatorStatus, StateMachine
-from keelfs.raft.cluster.calls import Call, Calls
+from keelfs.raft.cluster.calls import PendingCall, PendingCalls
 from keelfs.raft.cluster.driver import NodeDriver
 from keelfs.raft.cluster.events import EventHandler
 from keelfs.raft.cluster.installer import ImageInstaller
@@ -39,7 +39,7 @@ from keelfs.raft.errors import LogCorrupt, Refused, ReplicationError, Stopped
 from keelfs.raft.image.transfer import ImageTransfer, free_bytes
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import Disk, RealDisk
-from keelfs.raft.log.identity import Identity, load_identity
+from keelfs.raft.log.identity import NodeIdentity, load_identity
 from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
 from keelfs.raft.log.record import MARKER, PAYLOAD_MAX
 from keelfs.raft.log.sync_policy import SyncPolicy
@@ -76,7 +76,7 @@ class ClusterReplicator:
     """`failed` resolves to the reason when the replicator stops by itself."""
 
     failed: asyncio.Future[ReplicationError]
-    identity: Identity
+    identity: NodeIdentity
 
     def __init__(
         self,
@@ -97,7 +97,7 @@ class ClusterReplicator:
         self._disk = disk or RealDisk()
         self._policy = policy
         self._rng = rng or random.Random()
-        self._calls = Calls()
+        self._calls = PendingCalls()
         self._book_at = 0.0
         self._is_recording_moves = False
         # `start` creates the rest.
@@ -362,7 +362,7 @@ class ClusterReplicator:
         self._calls.require_running()
         return await self._images.save()
 
-    async def _ask(self, question: Callable[[Call], None]) -> Any:
+    async def _ask(self, question: Callable[[PendingCall], None]) -> Any:
         """Ask the node something that it answers with an event. Raises ReplicationError."""
         self._calls.require_running()
         future: asyncio.Future[Any] = self._loop.create_future()

@@ -19,7 +19,7 @@ DIFFERING_KEPT: Final = 256  # digests kept per differing node: the verdict need
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class DigestVerdict:
     index: int  # where the difference was first seen
     wrong: frozenset[str]
 
@@ -85,7 +85,7 @@ class Agreement:
             return self.newest[0]
         return agreed[needed - 1] if len(agreed) >= needed else 0
 
-    def judge(self, me: str, voters: frozenset[str]) -> Verdict | None:
+    def judge(self, me: str, voters: frozenset[str]) -> DigestVerdict | None:
         """Decide which nodes are wrong; None unless a majority of `voters` is known to agree at some index."""
         # Newest first: chain digests never agree again once they differ, so a later index exposes at least as many nodes.
         for index in sorted({at for reported in self._reported.values() for at in reported.differing}, reverse=True):
@@ -96,7 +96,7 @@ class Agreement:
             # Only a majority of all voters decides. The leader may be the node that is wrong.
             if count * 2 > len(voters) and wrong:
                 seen = [self._reported[name].first for name in digests if name in self._reported]
-                return Verdict(min(first for first in seen if first), wrong)
+                return DigestVerdict(min(first for first in seen if first), wrong)
         return None
 
     def _digests(self, me: str, index: int) -> dict[str, bytes]:

@@ -27,7 +27,7 @@ from keelfs.raft.consensus.timing import Timing, steady
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, ROLE_NAMES, Upstream
 from keelfs.raft.errors import LogCorrupt, NotLeader, Refused, ReplicationError
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 from keelfs.raft.membership import Membership
 
 NEVER = float("inf")
@@ -36,7 +36,7 @@ NEVER = float("inf")
 class NodeEvents(Protocol):
     """What a node tells its owner. Called on the node's thread, during any of its inputs. Must not call the node."""
 
-    def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
+    def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
         """Apply these entries in this order; each comes once per process, with the token if it was proposed on this node."""
 
     def rejected(self, token: object, error: ReplicationError) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class Append:
     prev_term: int
     commit: int
     round: int
-    entries: tuple[Entry, ...] = ()
+    entries: tuple[LogEntry, ...] = ()
 
 
 @dataclass(slots=True)
@@ -144,7 +144,7 @@ class ImagePiece:
 
 
 @dataclass(frozen=True, slots=True)
-class Diverged:
+class DivergenceNotice:
     """A majority has another state than the receiver at `index`: the receiver must stop."""
 
     term: int
@@ -173,6 +173,6 @@ Message = (
     | ImageOffer
     | ImagePull
     | ImagePiece
-    | Diverged
+    | DivergenceNotice
     | StateReport
 )

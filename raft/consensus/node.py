@@ -28,7 +28,7 @@ from keelfs.raft.consensus.elections import NEVER, NodeEvents
 from keelfs.raft.consensus.messages import (
     Append,
     AppendReply,
-    Diverged,
+    DivergenceNotice,
     ImageMeta,
     ImageOffer,
     ImagePiece,
@@ -49,8 +49,7 @@ from keelfs.raft.consensus.replication import Replication
 from keelfs.raft.consensus.state_reports import StateReports
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
-from keelfs.raft.errors import Diverged as DivergedError
-from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, StateWrong, Stopped
+from keelfs.raft.errors import Diverged, NotLeader, OutcomeUnknown, Refused, ReplicationError, StateWrong, Stopped
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.record import DATA, MEMBERSHIP, record_size
 from keelfs.raft.membership import Membership
@@ -401,7 +400,7 @@ class RaftNode(Replication):
         except OSError as error:
             self._stop(Stopped(f"the log cannot be read: {error}"))
         except ValueError as error:
-            self._stop(DivergedError(f"what the leader sent cannot follow this node's log: {error}"))
+            self._stop(Diverged(f"what the leader sent cannot follow this node's log: {error}"))
 
     def halt(self, error: ReplicationError) -> None:
         """Stop for good, on the owner's request. The node sends nothing more, so the others soon elect a leader without it."""
@@ -595,12 +594,12 @@ class RaftNode(Replication):
         if verdict is None:
             return
         for name in sorted(verdict.wrong - {self.name}):
-            self.send(name, Diverged(self.term, verdict.index))
+            self.send(name, DivergenceNotice(self.term, verdict.index))
             self.agreement.forget(name)
         if self.name in verdict.wrong:
             self._stop(_state_wrong(verdict.index))
 
-    def _on_diverged(self, sender: str, message: Diverged) -> None:
+    def _on_diverged(self, sender: str, message: DivergenceNotice) -> None:
         if sender == self.leader and message.term == self.term:
             self._stop(_state_wrong(message.index))
 
@@ -619,7 +618,7 @@ class RaftNode(Replication):
         self.state_reports.report(name, index, digest)
         wrong = self.state_reports.judge(index, self.members.voters)
         for other in sorted(wrong - {self.name}):
-            self.send(other, Diverged(self.term, index))
+            self.send(other, DivergenceNotice(self.term, index))
         if self.name in wrong:
             self._stop(_state_wrong(index))
 
@@ -794,6 +793,6 @@ _HANDLERS: Final[dict[type, Callable[[RaftNode, str, Any], None]]] = {
     ImageOffer: RaftNode._on_image_offer,
     ImagePull: RaftNode._on_image_pull,
     ImagePiece: RaftNode._on_image_piece,
-    Diverged: RaftNode._on_diverged,
+    DivergenceNotice: RaftNode._on_diverged,
     StateReport: RaftNode._on_state_report,
 }

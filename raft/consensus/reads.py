@@ -15,7 +15,7 @@ ROUNDS_MAX: Final = 4  # rounds in flight; later reads share the next one
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class ReadRound:
     number: int
     index: int
     tokens: list[object]
@@ -26,7 +26,7 @@ class Reads:
 
     def __init__(self) -> None:
         self.waiting: list[object] = []
-        self._rounds: deque[Round] = deque()
+        self._rounds: deque[ReadRound] = deque()
 
     @property
     def wants_round(self) -> bool:
@@ -34,10 +34,10 @@ class Reads:
 
     def begin(self, number: int, commit_index: int) -> None:
         """Assign all waiting reads to confirmation round `number`."""
-        self._rounds.append(Round(number, commit_index, self.waiting))
+        self._rounds.append(ReadRound(number, commit_index, self.waiting))
         self.waiting = []
 
-    def confirmed(self, number: int) -> list[Round]:
+    def confirmed(self, number: int) -> list[ReadRound]:
         """A majority has answered round `number`: returns the rounds whose reads may be served, oldest first."""
         done = []
         while self._rounds and self._rounds[0].number <= number:

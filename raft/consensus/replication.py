@@ -29,7 +29,7 @@ from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
 from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused, ReplicationError
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import DATA, MEMBERSHIP, NOOP, Entry, record_size
+from keelfs.raft.log.record import DATA, MEMBERSHIP, NOOP, LogEntry, record_size
 
 log = get_logger(__name__)
 
@@ -78,7 +78,7 @@ class Replication(Elections):
     def _append_own(self, payload: bytes, kind: int = DATA) -> int:
         """Append an entry in this leader's term; returns its index."""
         index = self.raft_log.last_index + 1
-        self.raft_log.append((Entry(index, self.term, payload, kind),))
+        self.raft_log.append((LogEntry(index, self.term, payload, kind),))
         self.batching.add(record_size(len(payload)))
         if kind != DATA:
             self.batching.hurry()
@@ -224,7 +224,7 @@ class Replication(Elections):
                 self._membership_moved()
         return prev + len(entries)
 
-    def _first_new(self, entries: tuple[Entry, ...]) -> int:
+    def _first_new(self, entries: tuple[LogEntry, ...]) -> int:
         """The position of the first entry that is not in the log."""
         raft_log = self.raft_log
         last = raft_log.last_index
@@ -233,7 +233,7 @@ class Replication(Elections):
                 return position
         return len(entries)
 
-    def _cut_conflict(self, entry: Entry) -> None:
+    def _cut_conflict(self, entry: LogEntry) -> None:
         self._require_uncommitted(entry.index)
         self.raft_log.truncate_after(entry.index - 1)
         self._membership_moved()

@@ -28,7 +28,7 @@ LEADER: Final = 2
 ROLE_NAMES: Final = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
 
 
-class Port(Transport):  # type: ignore[misc]  # pysyncobj is untyped
+class CallbackTransport(Transport):  # type: ignore[misc]  # pysyncobj is untyped
     """A pysyncobj transport that sends through a function."""
 
     ready = True
@@ -66,7 +66,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         #: The leader of this term, as far as this node knows.
         self.leader: str | None = None
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, commandsQueueSize=1)
-        super().__init__(Node(name), [], conf, transport=Port(send))
+        super().__init__(Node(name), [], conf, transport=CallbackTransport(send))
         self._poller = None  # frees its descriptor: nothing is polled here
         self._SyncObj__raftLog = raft_log
         self._SyncObj__raftCurrentTerm = raft_log.getCurrentTerm()

@@ -42,7 +42,7 @@ from keelfs.raft.image.file import (
     write,
 )
 from keelfs.raft.log.disk import Disk
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Membership
 
 log = get_logger(__name__)
@@ -82,7 +82,7 @@ class ImageTransfer:
         disk: Disk,
         directory: str,
         state: StateMachine,
-        identity: Identity,
+        identity: NodeIdentity,
         name: str,
         owner: ImageOwner,
     ) -> None:

@@ -47,7 +47,7 @@ class Installation:
 
 
 @dataclass(frozen=True, slots=True)
-class Base:
+class LogBase:
     membership: Membership = _NO_MEMBERS
     pending: Installation | None = None
 
@@ -62,13 +62,13 @@ class BaseFile:
         self._stopped: str | None = None
         data = load(disk, directory, FILE_NAME, _SIZE_MAX)
         self.exists = data is not None
-        self.value = Base()
+        self.value = LogBase()
         if data is not None:
             self.value = _decode(data, os.path.join(directory, FILE_NAME))
             # As with the hard state, what was read may be only in the page cache, and entries are trimmed because it is here.
             reserve.settle(FILE_NAME, data)
 
-    def save(self, value: Base) -> None:
+    def save(self, value: LogBase) -> None:
         """Durable on return. Refused(ENOSPC): probably unchanged, and the next save decides. Stopped: no more saves."""
         if self._stopped is not None:
             raise Stopped(self._stopped)
@@ -83,7 +83,7 @@ class BaseFile:
         self.value, self.exists = value, True
 
 
-def _encode(value: Base) -> bytes:
+def _encode(value: LogBase) -> bytes:
     membership = members.encode(value.membership)
     pending, index, term, its_index, its_membership = value.pending, 0, 0, 0, b""
     if pending is not None:
@@ -96,7 +96,7 @@ def _encode(value: Base) -> bytes:
     return body + _CRC.pack(crc32c(body))
 
 
-def _decode(data: bytes, path: str) -> Base:
+def _decode(data: bytes, path: str) -> LogBase:
     body = data[: -_CRC.size]
     if len(body) >= _FIELDS.size and _CRC.unpack(data[-_CRC.size :])[0] == crc32c(body):
         magic, set_at, length, index, term, its_set_at, its_length = _FIELDS.unpack_from(body)
@@ -107,7 +107,7 @@ def _decode(data: bytes, path: str) -> Base:
                 pending = Installation(index, term, members.decode(body[middle:], its_set_at)) if index else None
             except ValueError as error:
                 raise LogCorrupt(f"{path}: {error}; {_ADVICE}") from error
-            return Base(membership, pending)
+            return LogBase(membership, pending)
     raise LogCorrupt(f"{path}: the cluster's members cannot be read; {_ADVICE}")
 
 

@@ -22,7 +22,7 @@ _SIZE_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class NodeIdentity:
     cluster_id: str
     node_id: str
     format: int = FORMAT
@@ -33,31 +33,31 @@ class Identity:
         return uuid.UUID(self.node_id).bytes
 
 
-def load_identity(disk: Disk, directory: str) -> Identity | None:
+def load_identity(disk: Disk, directory: str) -> NodeIdentity | None:
     """The directory's identity, None when it has none yet. Raises LogCorrupt, OSError."""
     data = load(disk, directory, FILE_NAME, _SIZE_MAX)
     return None if data is None else _decode(data, os.path.join(directory, FILE_NAME))
 
 
-def load_or_create(disk: Disk, directory: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> Identity:
+def load_or_create(disk: Disk, directory: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> NodeIdentity:
     """Read the directory's identity, or create one. Raises LogCorrupt when it cannot be read, OSError."""
     identity = load_identity(disk, directory)
     return identity or create(disk, directory, str(new_uuid()), new_uuid)
 
 
-def create(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> Identity:
+def create(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> NodeIdentity:
     """Create an identity in this cluster for a directory that has none. Raises OSError."""
-    identity = Identity(cluster_id=cluster_id, node_id=str(new_uuid()))
+    identity = NodeIdentity(cluster_id=cluster_id, node_id=str(new_uuid()))
     replace(disk, directory, FILE_NAME, json.dumps(asdict(identity), indent=1).encode() + b"\n")
     return identity
 
 
-def _decode(data: bytes, path: str) -> Identity:
+def _decode(data: bytes, path: str) -> NodeIdentity:
     try:
         fields = json.loads(data)
         if fields["format"] != FORMAT:
             raise LogCorrupt(f"{path}: format {fields['format']!r}, this program reads {FORMAT}; use a newer one")
-        return Identity(str(uuid.UUID(fields["cluster_id"])), str(uuid.UUID(fields["node_id"])))
+        return NodeIdentity(str(uuid.UUID(fields["cluster_id"])), str(uuid.UUID(fields["node_id"])))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise LogCorrupt(
             f"{path}: not a readable identity ({error!r}); restore the file, its ids mark the log's segments"

@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keelfs.raft.errors import LogCorrupt
-from keelfs.raft.log.base import Base
+from keelfs.raft.log.base import LogBase
 from keelfs.raft.log.hard_state import VOTE_UNKNOWN, HardState
 
 SINGLE_TERM = 1  # a single node writes all entries in this term and has no hard state (local.py)
@@ -22,27 +22,27 @@ _ADVICE = "Remove this node from the cluster, and add it again with an empty dir
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class FoundFiles:
     directory: str  # for messages
     state_index: int  # the state holds every entry up to here
     first: int  # of the log; last + 1 when it is empty
     last: int
     last_term: int  # of the entry before `first` when it is empty
     hard_state: HardState
-    base: Base | None
+    base: LogBase | None
     pending_term: int | None = None  # the log's term at the index of base.pending, None when unknown
 
 
 @dataclass(frozen=True, slots=True)
-class Repair:
+class RepairSteps:
     """The repair steps, in this order."""
 
     reset: tuple[int, int] | None = None  # the log continues after this index and term
-    base: Base | None = None  # replace the base file by this
+    base: LogBase | None = None  # replace the base file by this
     hard_state: HardState | None = None  # save this
 
 
-def match(found: Found) -> Repair:
+def match(found: FoundFiles) -> RepairSteps:
     """Raises LogCorrupt."""
     applied = found.state_index
     reset, base = _reset(found), _base(found)
@@ -57,10 +57,10 @@ def match(found: Found) -> Repair:
             f"{found.directory}: the state holds entries up to {applied}, the log ends with {last} although it was "
             f"synced first: the disk lost acknowledged writes, or the log is an old copy. {_ADVICE}"
         )
-    return Repair(reset, base, _hard_state(found, last_term))
+    return RepairSteps(reset, base, _hard_state(found, last_term))
 
 
-def _reset(found: Found) -> tuple[int, int] | None:
+def _reset(found: FoundFiles) -> tuple[int, int] | None:
     base = found.base
     if base is None:
         # A single node's state whose log was moved away, which is how to continue with the state alone.
@@ -73,15 +73,15 @@ def _reset(found: Found) -> tuple[int, int] | None:
     return pending.index, pending.term
 
 
-def _base(found: Found) -> Base | None:
+def _base(found: FoundFiles) -> LogBase | None:
     """The base file without the pending installation, which is complete or never happened."""
     base = found.base
     if base is None or base.pending is None:
         return None
-    return Base(base.pending.membership if base.pending.index == found.state_index else base.membership)
+    return LogBase(base.pending.membership if base.pending.index == found.state_index else base.membership)
 
 
-def _hard_state(found: Found, last_term: int) -> HardState | None:
+def _hard_state(found: FoundFiles, last_term: int) -> HardState | None:
     """Check that a term was saved before the log got an entry of it; only a single node's log is exempt."""
     if last_term <= found.hard_state.term:
         return None

@@ -26,16 +26,16 @@ from pysyncobj.journal import Journal as PySyncObjJournal
 from keelfs.base.log import get_logger
 from keelfs.raft import membership as members
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
-from keelfs.raft.log.base import Base, BaseFile, Installation
+from keelfs.raft.log.base import BaseFile, Installation, LogBase
 from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
-from keelfs.raft.log.identity import Identity, load_identity
-from keelfs.raft.log.matching import Found, match
-from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.identity import NodeIdentity, load_identity
+from keelfs.raft.log.matching import FoundFiles, match
+from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, LogEntry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.tail import Tail
-from keelfs.raft.log.terms import Terms
+from keelfs.raft.log.terms import TermIndex
 from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Membership
 
@@ -74,7 +74,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self._hard_state: HardStateFile
         self._base: BaseFile
         self._tail: Tail
-        self._terms: Terms
+        self._terms: TermIndex
         self._last = 0
         # By index, never empty: first the one in force at the base (or a newer one from the base file), then those of the log.
         self._memberships: list[Membership] = []
@@ -88,7 +88,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         options: RaftLogOptions | None = None,
         *,
         disk: Disk | None = None,
-        identity: Identity,
+        identity: NodeIdentity,
         state_index: int,
         housekeeper: Housekeeper | None = None,
     ) -> RaftLog:
@@ -108,7 +108,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
             raise
         return raft_log
 
-    def _load(self, identity: Identity, state_index: int, housekeeper: Housekeeper | None) -> None:
+    def _load(self, identity: NodeIdentity, state_index: int, housekeeper: Housekeeper | None) -> None:
         disk, path = self._disk, self._directory
         if load_identity(disk, path) not in (None, identity):
             raise LogCorrupt(f"{path}: identity.json is not that of node {identity.node_id}; it changed during the start")
@@ -134,7 +134,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         pending = base.pending if base else None
         known = pending is not None and wal.first_index - 1 <= pending.index <= wal.last_index
         repair = match(
-            Found(
+            FoundFiles(
                 self._directory,
                 state_index,
                 wal.first_index,
@@ -240,7 +240,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
     def reserve(self) -> None:
         self._wal.reserve()
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[LogEntry]) -> None:
         """Append entries that continue the log, all or none; `sync` makes them durable. Raises Refused, Stopped.
 
         ValueError: they do not continue the log, their term was not saved, or a membership among them is invalid.
@@ -281,7 +281,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self.term_at(index)
         return max(self._terms.start(index), self.base_index)
 
-    def entries(self, first: int, bytes_max: int, last: int | None = None) -> tuple[Entry, ...]:
+    def entries(self, first: int, bytes_max: int, last: int | None = None) -> tuple[LogEntry, ...]:
         """Entries `first`..`last` (or to the end): as many as take `bytes_max` in a log, but at least one. Empty if there is
         none yet. Recent entries come from memory; reading others may raise LogCorrupt, OSError. ValueError: no longer in the
         log."""
@@ -365,7 +365,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
             self._tail.clear(index + 1)
             self._last = index
         later = [each for each in self._memberships if each.index > index] if agrees else []
-        self._base.save(Base(membership))
+        self._base.save(LogBase(membership))
         self._memberships = [membership, *later]
         self._check()
 
@@ -412,7 +412,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         kind = _KIND_OF_COMMAND.get(command[0]) if command else None
         if kind is None:
             raise ValueError(f"no command of pysyncobj's that has a place in the log: {command[:16]!r}")
-        self.append((Entry(idx, term, command[1:], kind),))
+        self.append((LogEntry(idx, term, command[1:], kind),))
 
     def clear(self) -> None:
         """Remove all entries after the base. The base itself can only be replaced: see `reset`."""
@@ -450,8 +450,8 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self.close()
 
 
-def _terms(wal: Wal, directory: str) -> Terms:
-    terms = Terms(wal.first_index - 1, wal.term_at(wal.first_index - 1))
+def _terms(wal: Wal, directory: str) -> TermIndex:
+    terms = TermIndex(wal.first_index - 1, wal.term_at(wal.first_index - 1))
     for index, term in wal.terms_found:
         if term < terms.last:
             raise LogCorrupt(

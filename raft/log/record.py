@@ -36,7 +36,7 @@ _HEADER = struct.Struct("<IIIIQQ")
 _PADDING = tuple(bytes(n) for n in range(ALIGNMENT))
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """One entry of the log."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -45,13 +45,13 @@ class Entry(NamedTuple):
     kind: int = DATA
 
 
-class Header(NamedTuple):
+class RecordHeader(NamedTuple):
     """A record's well-formed header; only `payload_at` proves that the record is intact."""
 
     crc: int
     length: int
     position: int
-    index: int  # type: ignore[assignment]  # as in Entry
+    index: int  # type: ignore[assignment]  # as in LogEntry
     term: int
     kind: int
 
@@ -65,12 +65,12 @@ class Header(NamedTuple):
         return self.index - self.position
 
 
-class Run(NamedTuple):
+class RecordRun(NamedTuple):
     """Consecutive intact records."""
 
     offsets: list[int]
     end: int  # offset of the next record
-    last: Header | None
+    last: RecordHeader | None
     terms: list[tuple[int, int]]  # (index, term) wherever the term changes
     memberships: list[int]  # the indexes of MEMBERSHIP entries
 
@@ -80,7 +80,7 @@ def record_size(length: int) -> int:
     return HEADER_SIZE + length + (-length & 7)
 
 
-def encode_batch(tag: int, entries: Sequence[Entry], durable: int) -> tuple[bytes, list[int]]:
+def encode_batch(tag: int, entries: Sequence[LogEntry], durable: int) -> tuple[bytes, list[int]]:
     """Encode entries that are written together after `durable`; returns the bytes and the offset of each record."""
     parts: list[bytes] = []
     offsets: list[int] = []
@@ -95,7 +95,7 @@ def encode_batch(tag: int, entries: Sequence[Entry], durable: int) -> tuple[byte
     return b"".join(parts), offsets
 
 
-def header_at(buffer: bytes, at: int, tag: int) -> Header | None:
+def header_at(buffer: bytes, at: int, tag: int) -> RecordHeader | None:
     """The header at offset `at`, or None if there cannot be one."""
     if len(buffer) - at < HEADER_SIZE:
         return None
@@ -103,10 +103,10 @@ def header_at(buffer: bytes, at: int, tag: int) -> Header | None:
     position, kind = word & POSITION_MAX, word >> _KIND_SHIFT
     if found != tag or length > PAYLOAD_MAX or kind not in KINDS or not 0 < position <= index:
         return None
-    return Header(crc, length, position, index, term, kind)
+    return RecordHeader(crc, length, position, index, term, kind)
 
 
-def payload_at(buffer: bytes, at: int, tag: int, header: Header) -> bytes | None:
+def payload_at(buffer: bytes, at: int, tag: int, header: RecordHeader) -> bytes | None:
     """The payload of the record at `at`, None when the record is incomplete or damaged."""
     start = at + HEADER_SIZE
     stop = start + header.length
@@ -116,7 +116,7 @@ def payload_at(buffer: bytes, at: int, tag: int, header: Header) -> bytes | None
     return buffer[start:stop] if buffer[stop:end] == _PADDING[end - stop] else None
 
 
-def run_of_records(buffer: bytes, tag: int, index: int, count_max: int, term: int) -> Run:
+def run_of_records(buffer: bytes, tag: int, index: int, count_max: int, term: int) -> RecordRun:
     """The intact records from the start of the buffer. The first must have this index and follow an entry of this term.
 
     Makes the same checks as `header_at` and `payload_at` in one loop, because a node reads its whole log when it starts.
@@ -145,4 +145,6 @@ def run_of_records(buffer: bytes, tag: int, index: int, count_max: int, term: in
         at = end
         expected += 1
     crc, length, position, number, kind = last
-    return Run(offsets, at, Header(crc, length, position, number, term, kind) if offsets else None, terms, memberships)
+    return RecordRun(
+        offsets, at, RecordHeader(crc, length, position, number, term, kind) if offsets else None, terms, memberships
+    )

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.disk import Disk
-from keelfs.raft.log.record import Header
+from keelfs.raft.log.record import RecordHeader
 from keelfs.raft.log.segment import FIRST_RECORD, Segment, SegmentHeader
 
 SEGMENT_SUFFIX = ".wal"
@@ -114,7 +114,7 @@ def _recover_last(disk: Disk, segment: Segment) -> None:
         _settle(disk, segment, last)
 
 
-def _settle(disk: Disk, segment: Segment, last: Header) -> None:
+def _settle(disk: Disk, segment: Segment, last: RecordHeader) -> None:
     """Write the last batch once more: reading it does not prove that it is on the disk."""
     start = segment.offsets[max(last.durable + 1 - segment.header.base, 0)]
     data = disk.read(segment.fd, segment.end - start, start)

@@ -24,7 +24,7 @@ from crc32c import crc32c
 
 from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.disk import Disk
-from keelfs.raft.log.record import ALIGNMENT, Entry, Header, header_at, payload_at, run_of_records
+from keelfs.raft.log.record import ALIGNMENT, LogEntry, RecordHeader, header_at, payload_at, run_of_records
 
 FIRST_RECORD = 4096
 OWNER_SIZE = 16
@@ -98,7 +98,7 @@ class Segment:
     def index_last(self) -> int:
         return self.header.base + len(self.offsets) - 1
 
-    def scan(self, disk: Disk, stop: int | None) -> Header | None:
+    def scan(self, disk: Disk, stop: int | None) -> RecordHeader | None:
         """Find the records up to the first invalid one, or up to index `stop`. Returns the last record's header."""
         expected, at, last = self.header.base, FIRST_RECORD, None
         while stop is None or expected < stop:
@@ -122,7 +122,7 @@ class Segment:
         self.end = at
         return last
 
-    def records_after(self, disk: Disk, start: int) -> Iterator[tuple[int, Header]]:
+    def records_after(self, disk: Disk, start: int) -> Iterator[tuple[int, RecordHeader]]:
         """Intact records of this segment at any offset from `start` on, in file order."""
         needle = self.tag.to_bytes(4, "little")
         for window_at in range(start, self.size, _WINDOW):
@@ -134,14 +134,14 @@ class Segment:
                     yield at, header
                 found = window.find(needle, found + 1)
 
-    def _whole_record(self, disk: Disk, at: int) -> Header | None:
+    def _whole_record(self, disk: Disk, at: int) -> RecordHeader | None:
         head = disk.read(self.fd, ALIGNMENT * 4, at)
         header = header_at(head, 0, self.tag)
         if header is None or at + header.size > self.size:
             return None
         return None if payload_at(disk.read(self.fd, header.size, at), 0, self.tag, header) is None else header
 
-    def read(self, disk: Disk, first: int, last: int, bytes_max: int, least: int = 1) -> list[Entry]:
+    def read(self, disk: Disk, first: int, last: int, bytes_max: int, least: int = 1) -> list[LogEntry]:
         """Entries `first`..`last` of this segment, as many as fit in `bytes_max` but at least `least`."""
         base = self.header.base
         low, high = first - base, last - base + 1
@@ -155,13 +155,13 @@ class Segment:
     def _offset(self, number: int) -> int:
         return self.offsets[number] if number < len(self.offsets) else self.end
 
-    def _entry(self, data: bytes, at: int, index: int) -> Entry:
+    def _entry(self, data: bytes, at: int, index: int) -> LogEntry:
         header = header_at(data, at, self.tag)
         payload = None if header is None or header.index != index else payload_at(data, at, self.tag, header)
         if header is None or payload is None:
             where = self.offsets[index - self.header.base]
             raise LogCorrupt(f"{self.path}: offset {where}: entry {index} no longer matches its checksum; the disk is failing")
-        return Entry(index, header.term, payload, header.kind)
+        return LogEntry(index, header.term, payload, header.kind)
 
     def cut(self, index: int, term: int) -> None:
         """Forget the records after `index`, whose term is `term`; a newer segment replaces them on disk."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from keelfs.raft.log.record import Entry, record_size
+from keelfs.raft.log.record import LogEntry, record_size
 
 #: Memory of an entry besides its payload: the tuple, two integers, the payload's object header.
 _OVERHEAD = 200
@@ -19,7 +19,7 @@ class Tail:
 
     def __init__(self, bytes_max: int, first: int) -> None:
         self._bytes_max = bytes_max
-        self._entries: list[Entry] = []
+        self._entries: list[LogEntry] = []
         self._gone = 0  # dropped entries at the front; removed in bulk, because removing from the front of a list is slow
         self._first = first
         self._bytes = 0
@@ -34,7 +34,7 @@ class Tail:
         """The approximate memory use."""
         return self._bytes
 
-    def append(self, entries: Iterable[Entry]) -> None:
+    def append(self, entries: Iterable[LogEntry]) -> None:
         """Append entries that continue the tail."""
         for entry in entries:
             self._entries.append(entry)
@@ -45,7 +45,7 @@ class Tail:
             self._first += 1
         self._shed()
 
-    def read(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
+    def read(self, first: int, last: int, bytes_max: int) -> tuple[LogEntry, ...]:
         """Entries `first`..`last`, which must be here: as many as take `bytes_max` in a log, but at least one."""
         shift = self._gone - self._first
         start, stop = first + shift, last + shift + 1

@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 
 
-class Terms:
+class TermIndex:
     """Invariant: `_starts` and `_terms` both increase, and run `i` has the entries from `_starts[i]` to the next start."""
 
     __slots__ = ("_starts", "_terms")

@@ -26,7 +26,7 @@ from operator import attrgetter
 
 from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.disk import Disk, RealDisk
-from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, POSITION_MAX, Entry, encode_batch, record_size
+from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, POSITION_MAX, LogEntry, encode_batch, record_size
 from keelfs.raft.log.recovery import Recovered, recover
 from keelfs.raft.log.segment import FIRST_RECORD, OWNER_SIZE, Segment, SegmentHeader
 from keelfs.raft.log.spares import Housekeeper, HousekeepingThread, Spare, SparePool
@@ -53,9 +53,9 @@ class Wal:
         self._segments = found.segments
         self._state = threading.Lock()  # guards what both a sync and the owning thread change; never held during disk work
         self._syncing = False
-        self._pending: list[Entry] = []
+        self._pending: list[LogEntry] = []
         self._pending_bytes = 0
-        self._inflight: list[Entry] = []
+        self._inflight: list[LogEntry] = []
         self._stopped: str | None = None
         self._prepared = False  # the next segment
         self._durable = self._last = self._term = 0
@@ -140,10 +140,10 @@ class Wal:
         """Try again, in the background, to reserve space for the next segment."""
         self._pool.prepare()
 
-    def append(self, entries: Sequence[Entry | tuple[int, int, bytes]]) -> int:
+    def append(self, entries: Sequence[LogEntry | tuple[int, int, bytes]]) -> int:
         """Append entries that continue the log; returns the bytes that now wait for `sync`. Raises Refused, Stopped."""
         self._check()
-        batch = [entry if isinstance(entry, Entry) else Entry(*entry) for entry in entries]
+        batch = [entry if isinstance(entry, LogEntry) else LogEntry(*entry) for entry in entries]
         expected = self._last
         size = 0
         for index, term, payload, kind in batch:
@@ -190,7 +190,7 @@ class Wal:
             self._syncing = False
         return self._durable
 
-    def read(self, first: int, last: int, bytes_max: int = _NO_LIMIT) -> list[Entry]:
+    def read(self, first: int, last: int, bytes_max: int = _NO_LIMIT) -> list[LogEntry]:
         """Entries `first`..`last`, as many as fit in `bytes_max` but at least one. Raises LogCorrupt, OSError.
 
         Entries that were appended but are not durable yet are returned too.
@@ -202,7 +202,7 @@ class Wal:
             raise ValueError(
                 f"entries {first} to {last} are not in the log, which has {segments[0].header.base} to {self._last}"
             )
-        entries: list[Entry] = []
+        entries: list[LogEntry] = []
         used = 0
         for segment in segments:
             start, stop = max(first, segment.header.base), min(last, segment.index_last, durable)
@@ -289,7 +289,7 @@ class Wal:
         self._disk.close(self._lock_fd)
         self._lock_fd = -1
 
-    def _write(self, batch: list[Entry], size: int) -> None:
+    def _write(self, batch: list[LogEntry], size: int) -> None:
         segment = self._segments[-1]
         if segment.end + size > segment.size:
             segment = self._roll(size)

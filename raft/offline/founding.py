@@ -21,10 +21,10 @@ from collections.abc import Callable
 from keelfs.raft import membership as members
 from keelfs.raft.errors import Refused
 from keelfs.raft.log import identity as identities
-from keelfs.raft.log.base import Base, BaseFile
+from keelfs.raft.log.base import BaseFile, LogBase
 from keelfs.raft.log.disk import Disk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.log.raft_log import WAL_NAME
 from keelfs.raft.log.reserve import Reserve
@@ -71,7 +71,7 @@ def found_cluster(
         hard_state = HardStateFile(disk, directory, reserve=reserve)
         if hard_state.state.term <= term:
             hard_state.save(HardState(term, member.name))
-        base.save(Base(membership))
+        base.save(LogBase(membership))
         return membership
     finally:
         disk.close(lock_fd)
@@ -94,7 +94,7 @@ def _prepare_log(wal: Wal, directory: str, state_index: int, state_term: int) ->
     return max(term, SINGLE_TERM)
 
 
-def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> Identity:
+def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable[[], uuid.UUID] = uuid.uuid4) -> NodeIdentity:
     """Prepare an empty directory for a new node of this cluster. Returns its identity; the node id is the member's incarnation.
 
     May be repeated until the node is started. Raises Refused (EINVAL: no cluster id; EEXIST: the directory has a log, a state
@@ -114,13 +114,13 @@ def join_cluster(disk: Disk, directory: str, cluster_id: str, new_uuid: Callable
             raise Refused(errno.EEXIST, f"{directory} has a log or a state; a new node needs an empty directory")
         reserve = Reserve(disk, directory)
         base = BaseFile(disk, directory, reserve)
-        if base.value != Base():
+        if base.value != LogBase():
             raise Refused(errno.EEXIST, f"{directory} is a member of the cluster already")
         if identity is None:
             identity = identities.create(disk, directory, cluster_id, new_uuid)
         HardStateFile(disk, directory, must_exist=base.exists, reserve=reserve)
         if not base.exists:
-            base.save(Base())
+            base.save(LogBase())
         return identity
     finally:
         disk.close(lock_fd)

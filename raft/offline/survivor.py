@@ -26,9 +26,9 @@ from keelfs.raft.errors import Refused
 from keelfs.raft.log import identity as identities
 from keelfs.raft.log.atomic_file import replace as replace_file
 from keelfs.raft.log.disk import Disk
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
+from keelfs.raft.log.record import DATA, MEMBERSHIP, LogEntry
 from keelfs.raft.membership import Membership
 from keelfs.raft.offline import diverged
 
@@ -37,7 +37,7 @@ from keelfs.raft.offline import diverged
 class Survivor:
     """What a survivor's directory holds."""
 
-    identity: Identity
+    identity: NodeIdentity
     membership: Membership  # the newest membership that it knows
     name: str  # its own name in it
     term: int
@@ -74,16 +74,16 @@ def make_alone(
         term = raft_log.term + 1
         raft_log.save_vote(term, was.name)
         if first:
-            raft_log.append([Entry(raft_log.last_index + 1, term, first, DATA)])
+            raft_log.append([LogEntry(raft_log.last_index + 1, term, first, DATA)])
         index = raft_log.last_index + 1
-        raft_log.append([Entry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
+        raft_log.append([LogEntry(index, term, members.encode(members.initial(own)), MEMBERSHIP)])
         raft_log.sync()
         return was, _describe(raft_log, fresh, directory, state_index)
     finally:
         raft_log.close()
 
 
-def _identity(disk: Disk, directory: str) -> Identity:
+def _identity(disk: Disk, directory: str) -> NodeIdentity:
     identity = identities.load_identity(disk, directory) if os.path.isdir(directory) else None
     if identity is None:
         raise Refused(errno.EINVAL, f"{directory} is not the data directory of a node")
@@ -91,7 +91,7 @@ def _identity(disk: Disk, directory: str) -> Identity:
     return identity
 
 
-def _describe(raft_log: RaftLog, identity: Identity, directory: str, state_index: int) -> Survivor:
+def _describe(raft_log: RaftLog, identity: NodeIdentity, directory: str, state_index: int) -> Survivor:
     membership = raft_log.membership
     own = next((member for member in membership.members if member.incarnation == identity.node_id), None)
     if own is None:

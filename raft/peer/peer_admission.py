@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.raft.membership import Membership
-from keelfs.raft.peer.peer_book import Memory, PeerBook
-from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, Refusal
+from keelfs.raft.peer.peer_book import KnownDisk, PeerBook
+from keelfs.raft.peer.peer_wire import PROTOCOL, Hello, PeerRefusal
 
 
 class Reason:
-    """The values of Refusal.reason; docs/internals/peer-protocol.md says what to do about each."""
+    """The values of PeerRefusal.reason; docs/internals/peer-protocol.md says what to do about each."""
 
     PROTOCOL: Final = "protocol"  # it broke the protocol, or speaks another version
     CLUSTER: Final = "cluster"  # it belongs to another cluster
@@ -43,19 +43,19 @@ class Circumstances:
     proven: str | None  # the node in the verified certificate; None without TLS
 
 
-def judge(hello: Hello, here: Circumstances, book: PeerBook) -> Refusal | None:
+def judge(hello: Hello, here: Circumstances, book: PeerBook) -> PeerRefusal | None:
     """None when the node may connect."""
     if hello.protocol != PROTOCOL:
         text = f"it speaks version {hello.protocol} of the peer protocol, this node {PROTOCOL}; run the same release on both"
-        return Refusal(Reason.PROTOCOL, text)
+        return PeerRefusal(Reason.PROTOCOL, text)
     if hello.cluster_id != here.cluster_id:
-        return Refusal(Reason.CLUSTER, f"it belongs to cluster {hello.cluster_id}, this node to {here.cluster_id}")
+        return PeerRefusal(Reason.CLUSTER, f"it belongs to cluster {hello.cluster_id}, this node to {here.cluster_id}")
     if here.proven is not None and hello.name != here.proven:
-        return Refusal(Reason.CERTIFICATE, f"it claims to be {hello.name}, but its certificate is that of {here.proven}")
+        return PeerRefusal(Reason.CERTIFICATE, f"it claims to be {hello.name}, but its certificate is that of {here.proven}")
     if hello.name == here.name:
-        return Refusal(Reason.NAME, f"it has this node's own name, {here.name}; give every node a name of its own")
+        return PeerRefusal(Reason.NAME, f"it has this node's own name, {here.name}; give every node a name of its own")
     if here.dialed is not None and hello.name != here.dialed:
-        return Refusal(Reason.NAME, f"the peer address of {here.dialed} belongs to {hello.name}; correct the address")
+        return PeerRefusal(Reason.NAME, f"the peer address of {here.dialed} belongs to {hello.name}; correct the address")
     return _judge_membership(hello, here.membership) or _judge_disk(hello, book)
 
 
@@ -67,24 +67,24 @@ def belongs(name: str, incarnation: str, membership_index: int, membership: Memb
     return not membership.members or membership_index > membership.index
 
 
-def _judge_membership(hello: Hello, membership: Membership) -> Refusal | None:
+def _judge_membership(hello: Hello, membership: Membership) -> PeerRefusal | None:
     if belongs(hello.name, hello.incarnation, hello.membership_index, membership):
         return None
     if hello.name in membership:
         text = f"the disk of {hello.name} is not the one that was a member: {_ADD_ANEW}"
-        return Refusal(Reason.OTHER_DISK, text)
-    return Refusal(Reason.NOT_MEMBER, f"{hello.name} is not a member of the cluster: it was removed, or not added yet")
+        return PeerRefusal(Reason.OTHER_DISK, text)
+    return PeerRefusal(Reason.NOT_MEMBER, f"{hello.name} is not a member of the cluster: it was removed, or not added yet")
 
 
-def _judge_disk(hello: Hello, book: PeerBook) -> Refusal | None:
+def _judge_disk(hello: Hello, book: PeerBook) -> PeerRefusal | None:
     why = book.objection(hello.name, memory_of(hello))
     if why is None:
         return None
-    return Refusal(
+    return PeerRefusal(
         Reason.OLD_DISK, f"the disk of {hello.name} is an old copy: {why}. Bring the newest disk back, or {_ADD_ANEW}"
     )
 
 
-def memory_of(hello: Hello) -> Memory:
+def memory_of(hello: Hello) -> KnownDisk:
     """The disk's data as its node reports them."""
-    return Memory(hello.incarnation, hello.start, hello.start_nonce, hello.last_term, hello.last_index)
+    return KnownDisk(hello.incarnation, hello.start, hello.start_nonce, hello.last_term, hello.last_index)

@@ -42,7 +42,7 @@ log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class KnownDisk:
     """What is known of one disk. (`term`, `index`): a committed entry that was durable there; 0 = none yet."""
 
     incarnation: str
@@ -55,11 +55,11 @@ class Memory:
 class PeerBook:
     """Owns the file `peers` of a directory that the caller has locked. Raft thread only."""
 
-    def __init__(self, disk: Disk, directory: str, start: int, nonce: bytes, peers: dict[str, Memory]) -> None:
+    def __init__(self, disk: Disk, directory: str, start: int, nonce: bytes, peers: dict[str, KnownDisk]) -> None:
         self.start = start  # the number of this start
         self.nonce = nonce
         self._reserve = Reserve(disk, directory)  # a node must be able to start on a full disk
-        self._peers: BoundedMap[str, Memory] = BoundedMap(PEERS_MAX)  # by name, least recently connected first
+        self._peers: BoundedMap[str, KnownDisk] = BoundedMap(PEERS_MAX)  # by name, least recently connected first
         self._peers.update(peers)
         self._dirty = False
 
@@ -72,10 +72,10 @@ class PeerBook:
         book._write()
         return book
 
-    def get(self, name: str) -> Memory | None:
+    def get(self, name: str) -> KnownDisk | None:
         return self._peers.get(name)
 
-    def objection(self, name: str, met: Memory) -> str | None:
+    def objection(self, name: str, met: KnownDisk) -> str | None:
         """Why the presented disk is an old copy; None when it is not. `met.term` and `met.index` are its log's end."""
         known = self._peers.get(name)
         if known is None or known.incarnation != met.incarnation:
@@ -91,7 +91,7 @@ class PeerBook:
             )
         return None
 
-    def met(self, name: str, met: Memory) -> None:
+    def met(self, name: str, met: KnownDisk) -> None:
         """Remember this start of an accepted disk. On return it is saved, or the failure is logged."""
         known = self._peers.get(name)
         if known is None or known.incarnation != met.incarnation:
@@ -126,7 +126,7 @@ class PeerBook:
         self._reserve.replace(FILE_NAME, _encode(self.start, self._peers))
 
 
-def _encode(start: int, peers: dict[str, Memory]) -> bytes:
+def _encode(start: int, peers: dict[str, KnownDisk]) -> bytes:
     facts = {
         name: {
             "incarnation": known.incarnation,
@@ -141,7 +141,7 @@ def _encode(start: int, peers: dict[str, Memory]) -> bytes:
     return b"%s %08x\n" % (_MAGIC, crc32c(text)) + text
 
 
-def _decode(data: bytes, path: str) -> tuple[int, dict[str, Memory]]:
+def _decode(data: bytes, path: str) -> tuple[int, dict[str, KnownDisk]]:
     head, _, text = data.partition(b"\n")
     try:
         if head != b"%s %08x" % (_MAGIC, crc32c(text)):
@@ -155,9 +155,9 @@ def _decode(data: bytes, path: str) -> tuple[int, dict[str, Memory]]:
         ) from error
 
 
-def _memory(fields: dict[str, Any]) -> Memory:
+def _memory(fields: dict[str, Any]) -> KnownDisk:
     nonce = bytes.fromhex(fields["nonce"])
-    return Memory(
+    return KnownDisk(
         str(fields["incarnation"]), _number(fields["start"]), nonce, _number(fields["term"]), _number(fields["index"])
     )
 

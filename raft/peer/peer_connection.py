@@ -32,9 +32,9 @@ from keelfs.raft.peer.peer_wire import (
     Control,
     FrameSplitter,
     Hello,
+    PeerRefusal,
     Ping,
     Pong,
-    Refusal,
     Welcome,
     WireError,
     decode,
@@ -47,7 +47,7 @@ from keelfs.tls.verified import Verified
 LINGER_BYTES_MAX: Final = 64 << 10
 
 
-class State(enum.Enum):
+class ConnectionState(enum.Enum):
     SECURING = "securing"
     GREETING = "greeting"
     WELCOMING = "welcoming"
@@ -72,7 +72,7 @@ class ConnectionOwner(Protocol):
     def hello(self) -> Hello:
         """This node's current Hello."""
 
-    def judge(self, connection: PeerConnection, hello: Hello) -> Refusal | None:
+    def judge(self, connection: PeerConnection, hello: Hello) -> PeerRefusal | None:
         """Whether that node may connect: None accepts it, and the connection then has a `hello`."""
 
     def next_serial(self) -> int:
@@ -86,7 +86,7 @@ class ConnectionOwner(Protocol):
     def drained(self) -> None:
         """All messages of one read from a socket have been passed on."""
 
-    def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
+    def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
         """The other side refused this node."""
 
     def lost(self, connection: PeerConnection) -> None:
@@ -106,7 +106,7 @@ class PeerConnection(asyncio.Protocol):
         limits: ConnectionLimits,
         clock: Callable[[], float],
     ) -> None:
-        self.state = State.SECURING
+        self.state = ConnectionState.SECURING
         self.dialed = dialed
         self.proven: str | None = None  # the node in the verified certificate
         self.certificate: Verified | None = None
@@ -143,7 +143,7 @@ class PeerConnection(asyncio.Protocol):
         connection.
         """
         transport = self._transport
-        if self.state is not State.OPEN or transport is None or transport.is_closing():
+        if self.state is not ConnectionState.OPEN or transport is None or transport.is_closing():
             return False
         if transport.get_write_buffer_size() + len(data) > self._limits.queue_bytes_max:
             self.abort(f"{transport.get_write_buffer_size()} bytes wait to be sent and are not taken")
@@ -156,15 +156,15 @@ class PeerConnection(asyncio.Protocol):
 
     def abort(self, why: str) -> None:
         """End the connection at once and drop queued data."""
-        if self.state is not State.CLOSED:
-            self.state, self.why = State.CLOSED, why
+        if self.state is not ConnectionState.CLOSED:
+            self.state, self.why = ConnectionState.CLOSED, why
         if self._transport is not None:
             self._transport.abort()
 
     def close(self, why: str) -> None:
         """Send queued data, then end the connection; waits only a moment."""
-        if self.state is not State.CLOSED:
-            self.state, self.why = State.CLOSED, why
+        if self.state is not ConnectionState.CLOSED:
+            self.state, self.why = ConnectionState.CLOSED, why
         self._half_close()
 
     # -- asyncio.Protocol --------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class PeerConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = made = cast("asyncio.Transport", transport)
         made.set_write_buffer_limits(0)  # uvloop keeps smaller amounts until the end of the turn, after this node's own sync
-        if self.state is State.CLOSED:  # it was closed while it was being made
+        if self.state is ConnectionState.CLOSED:  # it was closed while it was being made
             self._owner.made(self)
             self._transport.abort()
             return
@@ -194,9 +194,9 @@ class PeerConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self.last_contact_at = self._clock()
         self.bytes_in += len(data)
-        if self.state is State.CLOSED:
+        if self.state is ConnectionState.CLOSED:
             return
-        if self.state is State.LINGERING:
+        if self.state is ConnectionState.LINGERING:
             self._unread += len(data)
             if self._unread > LINGER_BYTES_MAX:
                 self.abort(self.why)
@@ -208,7 +208,7 @@ class PeerConnection(asyncio.Protocol):
             self._flush_tls()
             self._linger(str(failed), deaf=True)
         except WireError as error:
-            self.refuse(Refusal(Reason.PROTOCOL, str(error)), deaf=True)
+            self.refuse(PeerRefusal(Reason.PROTOCOL, str(error)), deaf=True)
         self._owner.drained()
 
     def eof_received(self) -> None:
@@ -219,9 +219,9 @@ class PeerConnection(asyncio.Protocol):
             return  # the owner knows already, or never knew it
         self._transport = None
         self._cancel_deadline()
-        if exc is not None and self.state not in (State.CLOSED, State.LINGERING):
+        if exc is not None and self.state not in (ConnectionState.CLOSED, ConnectionState.LINGERING):
             self.why = f"the connection broke: {exc}"
-        self.state = State.CLOSED
+        self.state = ConnectionState.CLOSED
         self._owner.lost(self)
 
     # -- receiving ---------------------------------------------------------------------------------------------------------
@@ -230,12 +230,12 @@ class PeerConnection(asyncio.Protocol):
         if self._tls is not None:
             data = self._tls.receive(data)
             self._flush_tls()
-            if self.state is State.SECURING and self._tls.established and not self._prove():
+            if self.state is ConnectionState.SECURING and self._tls.established and not self._prove():
                 return
         if data:
             splitter = self._splitter
             splitter.feed(data)
-            while self.state is not State.CLOSED and not self._deaf and (raw := splitter.take()) is not None:
+            while self.state is not ConnectionState.CLOSED and not self._deaf and (raw := splitter.take()) is not None:
                 self._frame(decode(raw))
         if self._tls is not None and self._tls.ended:
             self.close(self.why)  # it may wait for us before it closes
@@ -246,31 +246,31 @@ class PeerConnection(asyncio.Protocol):
         who = self._tls.principal()
         if who is None or who.kind != "node":
             text = f"its certificate is that of {who}, not of a node" if who else "its certificate names no node of a cluster"
-            self.refuse(Refusal(Reason.CERTIFICATE, text), deaf=True)
+            self.refuse(PeerRefusal(Reason.CERTIFICATE, text), deaf=True)
             return False
         self.proven, self.certificate = who.name, self._tls.certificate()
         self._greet()
         return True
 
     def _greet(self) -> None:
-        self.state = State.GREETING
+        self.state = ConnectionState.GREETING
         self._write(encode(self._owner.hello()))
 
     def _frame(self, frame: Message | Control) -> None:
-        if isinstance(frame, Refusal):
+        if isinstance(frame, PeerRefusal):
             self._on_refusal(frame)
-        elif self.state is State.OPEN:
+        elif self.state is ConnectionState.OPEN:
             if isinstance(frame, Ping):
                 self.send(encode(Pong(frame.id)))
             elif isinstance(frame, (Hello, Welcome)):
                 raise WireError("a second handshake on one connection")
             elif not isinstance(frame, Pong):
                 self._owner.message(self, frame)
-        elif self.state is State.GREETING and isinstance(frame, Hello):
+        elif self.state is ConnectionState.GREETING and isinstance(frame, Hello):
             self._on_hello(frame)
-        elif self.state is State.WELCOMING and isinstance(frame, Welcome):
+        elif self.state is ConnectionState.WELCOMING and isinstance(frame, Welcome):
             self._on_welcome(frame)
-        elif self.state is not State.LINGERING:
+        elif self.state is not ConnectionState.LINGERING:
             raise WireError(f"{type(frame).__name__} in the middle of the handshake")
 
     def _on_hello(self, hello: Hello) -> None:
@@ -279,7 +279,7 @@ class PeerConnection(asyncio.Protocol):
             self.refuse(refusal)
             return
         self.hello = hello
-        self.state = State.WELCOMING
+        self.state = ConnectionState.WELCOMING
         if hello.name < self._name:
             self._write(encode(Welcome(self._owner.next_serial())))
 
@@ -294,21 +294,21 @@ class PeerConnection(asyncio.Protocol):
 
     def _open(self) -> None:
         self._cancel_deadline()
-        self.state = State.OPEN
+        self.state = ConnectionState.OPEN
         self._splitter.limit = FRAME_BYTES_MAX
         self._owner.opened(self)
 
-    def _on_refusal(self, refusal: Refusal) -> None:
+    def _on_refusal(self, refusal: PeerRefusal) -> None:
         """The other side ends the connection. When both refuse, both receive the reason."""
-        if self.state is not State.LINGERING:
+        if self.state is not ConnectionState.LINGERING:
             self.close(f"it refused this node: {refusal.detail}")
         self._owner.refused(self, refusal)
 
     # -- ending ------------------------------------------------------------------------------------------------------------
 
-    def refuse(self, refusal: Refusal, *, deaf: bool = False) -> None:
+    def refuse(self, refusal: PeerRefusal, *, deaf: bool = False) -> None:
         """Send the reason and end the connection."""
-        if self.state in (State.CLOSED, State.LINGERING):
+        if self.state in (ConnectionState.CLOSED, ConnectionState.LINGERING):
             self.abort(self.why)
             return
         if self._tls is None or self._tls.established:
@@ -316,10 +316,10 @@ class PeerConnection(asyncio.Protocol):
         self._linger(refusal.detail, deaf=deaf)
 
     def _linger(self, why: str, *, deaf: bool) -> None:
-        if self.state in (State.CLOSED, State.LINGERING):
+        if self.state in (ConnectionState.CLOSED, ConnectionState.LINGERING):
             self.abort(self.why)
             return
-        self.state, self.why, self._deaf, self.faulted = State.LINGERING, why, deaf, True
+        self.state, self.why, self._deaf, self.faulted = ConnectionState.LINGERING, why, deaf, True
         self._half_close()
 
     def _half_close(self) -> None:
@@ -332,7 +332,7 @@ class PeerConnection(asyncio.Protocol):
             transport.write_eof()
 
     def _too_slow(self) -> None:
-        step = "TLS" if self.state is State.SECURING else "the handshake"
+        step = "TLS" if self.state is ConnectionState.SECURING else "the handshake"
         self.faulted = True
         self.abort(f"{step} was not complete within {self._limits.handshake_s:g} s")
 
@@ -365,7 +365,7 @@ class PeerConnection(asyncio.Protocol):
     def _flush_tls(self) -> None:
         assert self._tls is not None
         transport = self._transport
-        if self.state in (State.LINGERING, State.CLOSED) or transport is None or transport.is_closing():
+        if self.state in (ConnectionState.LINGERING, ConnectionState.CLOSED) or transport is None or transport.is_closing():
             return
         if data := self._tls.take():
             self.bytes_out += len(data)

@@ -34,13 +34,13 @@ from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
 from keelfs.raft.consensus.notices import Notices
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Addresses, Membership
 from keelfs.raft.peer.peer_admission import Circumstances, Reason, belongs, judge, memory_of
 from keelfs.raft.peer.peer_book import PeerBook
-from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection, State
+from keelfs.raft.peer.peer_connection import ConnectionLimits, ConnectionState, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming, PeerDialer
-from keelfs.raft.peer.peer_wire import Hello, Refusal, encode
+from keelfs.raft.peer.peer_wire import Hello, PeerRefusal, encode
 from keelfs.tls.certificates import CertificateError, Principal
 from keelfs.tls.contexts import TlsFiles, contexts_of, own_principal
 
@@ -102,7 +102,7 @@ class PeerTransport:
         self,
         consensus: Consensus,
         *,
-        identity: Identity,
+        identity: NodeIdentity,
         name: str,
         tls: TlsFiles | None,
         book: PeerBook,
@@ -116,7 +116,7 @@ class PeerTransport:
         if tls is not None and (own := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
         self.counters = PeerCounters()
-        self.refused_by: dict[str, Refusal] = {}  # nodes that refuse this one, until they accept it
+        self.refused_by: dict[str, PeerRefusal] = {}  # nodes that refuse this one, until they accept it
         self._identity = identity
         self._name = name
         self._contexts = contexts_of(tls) if tls is not None else None
@@ -205,7 +205,7 @@ class PeerTransport:
             hello = connection.hello
             assert hello is not None
             if not belongs(name, hello.incarnation, hello.membership_index, membership):
-                connection.refuse(Refusal(Reason.NOT_MEMBER, f"{name} is no longer a member of the cluster"))
+                connection.refuse(PeerRefusal(Reason.NOT_MEMBER, f"{name} is no longer a member of the cluster"))
 
     async def close(self) -> None:
         """Send queued data, for at most a second, and close everything. No callbacks after that."""
@@ -284,7 +284,7 @@ class PeerTransport:
                 log.info("node %s cannot be reached at %s: %s", name, address, str(error) or "it does not answer")
         finally:
             del self._calls[connection]
-            if connection.state is not State.OPEN:
+            if connection.state is not ConnectionState.OPEN:
                 connection.abort("given up")
 
     def _settled(self, connection: PeerConnection) -> None:
@@ -337,7 +337,7 @@ class PeerTransport:
                 del self._strangers[oldest]
                 oldest.abort("too many connections wait for their handshake")
 
-    def judge(self, connection: PeerConnection, hello: Hello) -> Refusal | None:
+    def judge(self, connection: PeerConnection, hello: Hello) -> PeerRefusal | None:
         membership = self._consensus.acquaintances()
         here = Circumstances(self._identity.cluster_id, self._name, membership, connection.dialed, connection.proven)
         refusal = judge(hello, here, self._book)
@@ -378,12 +378,12 @@ class PeerTransport:
     def drained(self) -> None:
         self._consensus.drained()
 
-    def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
+    def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
         peer = connection.peer
         if peer is None or self._closing:
             return  # a peer without a name, on a connection without TLS
         reason, detail = _printable(refusal.reason), _printable(refusal.detail)
-        self.refused_by[peer] = Refusal(reason, detail)
+        self.refused_by[peer] = PeerRefusal(reason, detail)
         if self._notices.due("refused by", peer, reason):
             log.warning("node %s refuses this node (%s): %s", peer, reason, detail)
 

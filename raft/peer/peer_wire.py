@@ -25,7 +25,7 @@ from keelfs.protos import decoding
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, Entry
+from keelfs.raft.log.record import KINDS, PAYLOAD_MAX, LogEntry
 from keelfs.raft.membership import ADDRESS_MAX
 
 PROTOCOL: Final = 2
@@ -80,7 +80,7 @@ class Welcome:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class PeerRefusal:
     """Why the sender ends the connection: a value of peer_admission.Reason, and a sentence for people."""
 
     reason: str
@@ -99,7 +99,7 @@ class Pong:
     id: int
 
 
-Control = Hello | Welcome | Refusal | Ping | Pong
+Control = Hello | Welcome | PeerRefusal | Ping | Pong
 
 
 class _Number(NamedTuple):
@@ -160,7 +160,7 @@ _ROWS: Final = (
         _ANY,
         {"index": _SOME, "index_term": _ANY, "offset": _ANY, "data": _Bytes(most=PAYLOAD_MAX)},
     ),
-    _Row(m.Diverged, "diverged", _SOME, {"index": _SOME}),
+    _Row(m.DivergenceNotice, "diverged", _SOME, {"index": _SOME}),
     _Row(m.StateReport, "state_report", _SOME, {"index": _SOME, "digest": _Bytes(least=1)}),
     _Row(
         Hello,
@@ -182,7 +182,7 @@ _ROWS: Final = (
         },
     ),
     _Row(Welcome, "welcome", None, {"serial": _SOME}),
-    _Row(Refusal, "refusal", None, {"reason": _Text(REASON_MAX), "detail": _Text(DETAIL_MAX)}),
+    _Row(PeerRefusal, "refusal", None, {"reason": _Text(REASON_MAX), "detail": _Text(DETAIL_MAX)}),
     _Row(Ping, "ping", None, {"id": _ANY}),
     _Row(Pong, "pong", None, {"id": _ANY}),
 )
@@ -284,7 +284,7 @@ def _decode_append(data: bytes) -> m.Append:
     for index in range(prev_index + 1, prev_index + 1 + count):
         entry_term, kind, length = _ENTRY_HEAD.unpack_from(data, end)
         end += _ENTRY_HEAD.size + length
-        entries.append(Entry(index, entry_term, data[end - length : end], kind))
+        entries.append(LogEntry(index, entry_term, data[end - length : end], kind))
     if end != len(data):
         raise WireError(f"append: its entries cover {end} bytes of a frame of {len(data)}")
     append = m.Append(term, prev_index, prev_term, commit, round_, tuple(entries))

@@ -21,7 +21,7 @@ from keelfs.client.data import compaction
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetVolume
@@ -59,7 +59,7 @@ class Log:
     async def opened(self) -> Any:
         """The file in a new data path of eve's."""
         certs = self.site.certs
-        access = Access(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
+        access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
         self.stack.push_async_callback(meta.close)
         self.service, self.names = MetaSliceService(meta), meta.settings.objects("vol")

@@ -15,7 +15,7 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import FsError
 from keelfs.client.session.certificate_watch import CertificateWatch
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.access.grant import Grant, Role
@@ -52,7 +52,7 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 @pytest.fixture
 async def ann(site: Site) -> AsyncIterator[Watched]:
     tls = files_of(site, "ann").context()
-    meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.admin.listen}/vol"), "test", access=Access(tls))
+    meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.admin.listen}/vol"), "test", access=ConnectionSecurity(tls))
     yield meta, CertificateWatch(meta, tls)
     await meta.close()
 
@@ -138,7 +138,7 @@ async def test_tokens_cause_no_warning_and_end_with_their_ca(site: Site, tmp_pat
     new, tls, file = add_ca(site.certs), ClientTlsFiles(site.certs / "ca.crt").context(), tmp_path / "token"
     file.touch(0o600)
     file.write_text(token(site))
-    access = Access(tls, token=TokenSource.of_file(file))
+    access = ConnectionSecurity(tls, token=TokenSource.of_file(file))
     meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{site.admin.listen}/vol"), "test", access=access)
     watch = CertificateWatch(meta, tls, access.token)
     thieves = [await Peer(site.admin.listen, tls.current()).attach(token=token(site)), await site.admin.peer()]

@@ -302,7 +302,10 @@ def test_the_peer_port_counts_fields() -> None:
 
 
 async def test_a_link_counts_fields_and_its_sender_stays_below_the_limit() -> None:
-    transport, own = Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0}), link.Link(pytest.fail)
+    transport, own = (
+        Mock(**{"is_closing.return_value": False, "get_write_buffer_size.return_value": 0}),
+        link.ProxyLink(pytest.fail),
+    )
     own.connection_made(transport)
     for _ in range(10_000):
         own.send(confirm=link_pb2.Empty())

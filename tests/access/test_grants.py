@@ -18,7 +18,7 @@ from keelfs.core.access import grant_table
 from keelfs.core.access.grant import Grant, Mode, Role
 from keelfs.core.errors import FsError
 from keelfs.metaserver.access import policy as policies
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.logs import capture_logs
@@ -81,7 +81,7 @@ def test_the_first_administrator_stays_revoked_and_the_nodes_remain() -> None:
     assert list(grant_table.every(store)) == [grant_table.FIRST_ADMIN]
     assert apply(store, ops.RevokeGrant("admin")).count == 1
     policy = Policy(store, lambda: ["n1"])
-    assert [name for name in ("admin", "n1", "node:n1", "node:n2", "") if policy.grants(Caller(name))] == ["node:n1"]
+    assert [name for name in ("admin", "n1", "node:n1", "node:n2", "") if policy.grants(RemoteCaller(name))] == ["node:n1"]
 
 
 def test_a_damaged_record_allows_nothing() -> None:
@@ -94,16 +94,16 @@ def test_the_grant_with_the_longest_path_applies() -> None:
     wide, narrow = Grant("eve", Role.MOUNT, "*", mode=Mode.READ_ONLY), Grant("eve", Role.MOUNT, "vol", b"a")
     store = holding(wide, narrow)
     policy = Policy(store)
-    assert [policy.mount_grant(Caller("eve"), "vol", path) for path in (b"", b"ab", b"a", b"/a//b")] == [
+    assert [policy.mount_grant(RemoteCaller("eve"), "vol", path) for path in (b"", b"ab", b"a", b"/a//b")] == [
         wide,
         wide,
         narrow,
         narrow,
     ]
     assert apply(store, ops.RevokeGrant("eve", *wide.subject)).count == 1
-    assert policy.mount_grant(Caller("eve"), "vol", b"a") == narrow
+    assert policy.mount_grant(RemoteCaller("eve"), "vol", b"a") == narrow
     with pytest.raises(Denied, match="no grant"):
-        policy.mount_grant(Caller("eve"), "vol", b"ab")
+        policy.mount_grant(RemoteCaller("eve"), "vol", b"ab")
 
 
 def test_addresses_of_both_families() -> None:
@@ -117,12 +117,12 @@ def test_refusals_are_all_counted_and_logged_at_a_bounded_rate() -> None:
     policy = Policy(holding(), clock=lambda: now_s)
     with capture_logs() as lines:
         for _ in range(1000):
-            policy.note_refusal(Caller("eve"), "unlink", "no")
+            policy.note_refusal(RemoteCaller("eve"), "unlink", "no")
         assert len(lines) == policies.LINES_PER_NAME_MAX
         for number in range(2000):
-            policy.note_refusal(Caller(f"c{number}"), "unlink", "no")
+            policy.note_refusal(RemoteCaller(f"c{number}"), "unlink", "no")
         assert len(lines) == policies.LINES_MAX
         now_s += policies.LOG_WINDOW_S
-        policy.note_refusal(Caller("eve"), "unlink", "no")
+        policy.note_refusal(RemoteCaller("eve"), "unlink", "no")
         assert lines[-1]["refusals"] == 1001
     assert (policy.refusals.total(), len(policy.refusals)) == (3001, policies.NAMES_COUNTED_MAX + 1)

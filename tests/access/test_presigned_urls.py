@@ -33,7 +33,7 @@ from keelfs.client.data.keyring import unlocked_keyring
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core import reads
 from keelfs.core.access.grant import Mode
@@ -42,7 +42,7 @@ from keelfs.core.snapshots import catalog, namespace
 from keelfs.metaserver.admin.dumps import beginning
 from keelfs.metaserver.data import object_requests
 from keelfs.objects import block, ownership
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource
@@ -61,7 +61,7 @@ BLOCK = 64 << 10
 REAL_PORT = os.environ.get("KEELFS_TEST_S3_PORT")
 with_faults = pytest.mark.skipif(bool(REAL_PORT), reason="a real server injects no faults")
 
-put_headers = Bucket.of("s3://any").put_headers
+put_headers = BucketUrl.of("s3://any").put_headers
 
 
 def send(method: str, url: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> tuple[int, bytes]:
@@ -81,7 +81,7 @@ class Scene:
 
     async def build(self, site: Site, url: str, stack: AsyncExitStack, **more: object) -> Scene:
         self.site, self.stack, self.now_s = site, stack, 0.0
-        self.store = stack.enter_context(closing(CloudStore(Bucket.of(url))))
+        self.store = stack.enter_context(closing(CloudStore(BucketUrl.of(url))))
         self.store.make()
         volume = await site.admin.make_volume(store=url, data_access="presigned", block_bytes=BLOCK, inline_bytes=0, **more)
         self.uuid = json.loads(volume.settings_json)["uuid"]
@@ -110,7 +110,7 @@ class Scene:
     async def opened(self, ino: int, keys: KeySource | None = None) -> Any:
         """The file in a new data path of eve's."""
         certs = self.site.certs
-        access = Access(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
+        access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "eve.crt", certs / "eve.key").context())
         meta = await MetaClient.connect(VolumeUrl.parse(f"keel://{self.site.admin.listen}/vol/home"), "eve", access=access)
         self.stack.push_async_callback(meta.close)
         store = self.stack.enter_context(closing(VolumeStore(meta.settings, UrlSource(meta, lambda: self.now_s))))
@@ -145,7 +145,7 @@ async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("options", ["", "&endpoint=https://s3.example:443/base"])
 def test_botocore_signs_the_same(s3: StrictBucket, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
-    with closing(CloudStore(Bucket.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
+    with closing(CloudStore(BucketUrl.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
         url = store.signer().url("PUT", "vol/1_0_5", put_headers(5), time.time())
     assert urlsplit(url).path == ("/base/bucket" if options else "") + "/%C3%A4%20b/vol/1_0_5"
     assert dict(parse_qsl(urlsplit(url).query))["X-Amz-Security-Token"] == "a/b+c="

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hpack import Encoder
 
-from keelfs.metaserver.limits.owners import Owner, excess
+from keelfs.metaserver.limits.owners import TokenOwner, excess
 from keelfs.metaserver.port import admin_port
 from keelfs.metaserver.port.request_heads import PREFACE, SETTINGS
 from keelfs.metaserver.session import budgets, open_files, turns
@@ -72,9 +72,9 @@ async def test_a_token_leaves_sessions_to_other_tokens_and_a_directory_to_other_
 
 
 async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
-    done: list[Owner] = []
+    done: list[TokenOwner] = []
     share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
-    greedy, beside, other = Owner(b"a", "1"), Owner(b"a", "2"), Owner(b"b", "1")
+    greedy, beside, other = TokenOwner(b"a", "1"), TokenOwner(b"a", "2"), TokenOwner(b"b", "1")
     for owner in [greedy] * 50 + [beside, other]:
         lane = Lane(share, Outbox(), 1, pytest.fail, owner)
         for _ in range(10):
@@ -86,7 +86,7 @@ async def test_directories_get_equal_turns_and_so_do_their_tokens() -> None:
 async def test_a_token_that_stays_recalled_does_not_starve_another() -> None:
     done: list[Lane] = []
     share = Share(lambda: len(done) * 2 * SHARED.turn_s, SHARED)
-    lanes = [Lane(share, Outbox(), 1, pytest.fail, Owner(place, "node")) for place in (b"a", b"b")]
+    lanes = [Lane(share, Outbox(), 1, pytest.fail, TokenOwner(place, "node")) for place in (b"a", b"b")]
     lanes[0].stream.recalls = 1
     for lane in lanes * 10:
         lane.enqueue(partial(done.append, lane))
@@ -105,7 +105,7 @@ async def test_two_claims_of_one_identity_are_not_alone(site: Site) -> None:
 
 
 def test_only_tokens_above_their_fair_part_are_in_excess() -> None:
-    sizes = [(Owner(b"a", str(at)), 10) for at in range(9)] + [(Owner(b"b", "0"), 40), (Owner(b"c", "0"), 5)]
+    sizes = [(TokenOwner(b"a", str(at)), 10) for at in range(9)] + [(TokenOwner(b"b", "0"), 40), (TokenOwner(b"c", "0"), 5)]
     assert not list(excess(sizes, int, 136))
     assert list(excess(sizes, int, 90)) == [([10], 5.0)] * 9
 

@@ -20,7 +20,7 @@ import jwt
 import pytest
 
 from keelfs.base.errors import ClientError
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.core.access.grant import Mode, Role
 from keelfs.metaserver.access import tokens
@@ -247,7 +247,7 @@ def test_a_client_keeps_its_last_token_and_sends_none_without_tls(tmp_path: Path
         path.write_text(contents)
         assert source.current() == wanted
     with pytest.raises(ClientError, match="only over TLS"):
-        Access(None, True, source)
+        ConnectionSecurity(None, True, source)
 
 
 def test_a_well_signed_token_with_a_damaged_certificate_is_only_refused(tmp_path: Path) -> None:

@@ -12,14 +12,14 @@ from bench.sessions.reports import latency
 from keelfs import __version__
 from keelfs.admin.node import certificate_use
 from keelfs.core.access.grant import Role
-from keelfs.core.model import Session
+from keelfs.core.model import SessionRecord
 from keelfs.metaserver.activity import claims, history
-from keelfs.metaserver.activity.mount_reports import Moment, Sums
+from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background import limit_survey
 from keelfs.metaserver.lease import table
 from keelfs.metaserver.serving import leader_activity, session_streams
-from keelfs.metaserver.serving.leader_activity import Load
+from keelfs.metaserver.serving.leader_activity import ProcessLoad
 from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.protos import meta_pb2
 from keelfs.raft.log import atomic_file
@@ -273,7 +273,7 @@ async def test_many_mounts_with_one_trouble_share_a_hint(tmp_path):
         )
 
 
-HEALTHY = Sums(20, 9000, 9, 900, 0.9, 400, 8, cpu_s=5)
+HEALTHY = TallySummary(20, 9000, 9, 900, 0.9, 400, 8, cpu_s=5)
 TROUBLES = {
     "store-errors": {"recent": HEALTHY._replace(store_errors=1)},
     "io-errors": {"recent": HEALTHY._replace(errors=1)},
@@ -286,8 +286,8 @@ TROUBLES = {
     "cache-disk-out": {"moment": Moment(cache_disks_out=1)},
     "cache-disk-full": {"moment": Moment(cache_disks_full=1)},
     "other-version": {"moment": Moment(version="{0.1}")},
-    "log-disk-slow": {"load": Load(20, 5, 100, 10)},
-    "leader-cpu-bound": {"load": Load(20, 19, 100, 0.1)},
+    "log-disk-slow": {"load": ProcessLoad(20, 5, 100, 10)},
+    "leader-cpu-bound": {"load": ProcessLoad(20, 19, 100, 0.1)},
     "sessions-nearly-full": {"sessions": 95},
     "statistics-off": {"statistics": False},
     "": {"recent": HEALTHY._replace(store_s=200, operations_s=0.1)},  # slow uploads that no program waits for
@@ -296,10 +296,10 @@ TROUBLES = {
 
 @pytest.mark.parametrize("cause", [*(rule.cause for rule in (*hints.MOUNT_RULES, *hints.LEADER_RULES)), ""])
 def test_each_rule_applies_to_its_trouble_alone(cause):
-    session = LiveSession(Session(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
+    session = LiveSession(SessionRecord(1, 1, 1, b"", "client", 0, 0), 100.0, awaited=False)
     session.slow_recall = (10.0, 3.0)
     seen = hints.Seen(session, Moment(version=__version__), HEALTHY, 101.0, __version__, 60.0)
-    leader = hints.Leader(Load(20, 5, 100, 0.1), 10, 100, statistics=True)
+    leader = hints.Leader(ProcessLoad(20, 5, 100, 0.1), 10, 100, statistics=True)
     seen, leader = (one._replace(**{k: v for k, v in TROUBLES[cause].items() if k in one._fields}) for one in (seen, leader))
     found = [*hints.about_mounts(hints.findings(seen), str), *hints.about_leader(leader)]
     assert [one.cause for one in found] == [cause] * bool(cause)

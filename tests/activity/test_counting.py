@@ -9,10 +9,10 @@ from collections import Counter
 import pytest
 
 from bench.sessions.reports import latency
-from keelfs.core.model import Settings
+from keelfs.core.model import StateSettings
 from keelfs.metaserver.activity import history
 from keelfs.metaserver.activity.directories import Growth, explaining
-from keelfs.metaserver.activity.history import Sample
+from keelfs.metaserver.activity.history import UsageSample
 from keelfs.metaserver.activity.mount_reports import GAUGE_MAX, REPORT_BYTES_MAX, TEXT_CHARS_MAX, MountReports
 from keelfs.metaserver.activity.sampler import RUN, Sampler
 from keelfs.protos.latency import BUCKETS
@@ -122,7 +122,7 @@ def test_a_history_stays_small_and_is_finest_where_it_is_young() -> None:
     day_s, packed = 86400, b""
     times = [*range(0, 500 * day_s, day_s // 4), *range(500 * day_s, 500 * day_s + 6000, 10)]
     for time_s in times:
-        packed = history.with_sample(packed, Sample(time_s, time_s, 1))
+        packed = history.with_sample(packed, UsageSample(time_s, time_s, 1))
     samples = history.unpacked(packed)
     assert len(samples) <= history.SAMPLES_MAX
     assert [one.time_s for one in samples[-90:]] == times[-90:]
@@ -135,10 +135,10 @@ def test_a_history_stays_small_and_is_finest_where_it_is_young() -> None:
 def test_an_idle_volume_takes_two_samples_and_a_clock_may_go_back() -> None:
     packed = b""
     for time_s in range(0, 1000, 10):
-        packed = history.with_sample(packed, Sample(time_s, 7, 1))
+        packed = history.with_sample(packed, UsageSample(time_s, 7, 1))
     assert history.unpacked(packed) == [(0, 7, 1), (990, 7, 1)]
     assert history.since(history.unpacked(packed), 900) == [(900, 7, 1), (990, 7, 1)]
-    assert history.unpacked(history.with_sample(packed, Sample(500, 8, 1))) == [(0, 7, 1), (500, 8, 1)]
+    assert history.unpacked(history.with_sample(packed, UsageSample(500, 8, 1))) == [(0, 7, 1), (500, 8, 1)]
 
 
 @pytest.mark.parametrize(
@@ -146,4 +146,4 @@ def test_an_idle_volume_takes_two_samples_and_a_clock_may_go_back() -> None:
     [((200, 10), (1000, 0), 80), ((200, 20), (1000, 30), 10), ((200, 20), (0, 0), None), ((50, 10), (1000, 30), None)],
 )
 def test_when_a_volume_is_full(last: tuple[int, int], capacity: tuple[int, int], full_in_s: float | None) -> None:
-    assert history.full_in_s([Sample(0, 100, 10), Sample(10, *last)], Settings(*capacity, 0)) == full_in_s
+    assert history.full_in_s([UsageSample(0, 100, 10), UsageSample(10, *last)], StateSettings(*capacity, 0)) == full_in_s

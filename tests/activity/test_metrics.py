@@ -17,7 +17,7 @@ from keelfs.gateway.metrics import GATEWAY
 from keelfs.metaserver.activity import totals
 from keelfs.metaserver.activity.tally import Tally
 from keelfs.metrics import catalog, endpoint
-from keelfs.metrics.metric import Group, Metric
+from keelfs.metrics.metric import Metric, MetricGroup
 from keelfs.objects.local_dir import LocalDir
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2
@@ -176,7 +176,7 @@ async def test_a_node_that_is_short_of_space_is_scraped(tmp_path):
 
 
 async def test_a_failing_metric_costs_one_scrape():
-    broken = [Group(lambda it: it, [Metric("broken", "gauge", "", lambda it: 1 / it.pop())])]
+    broken = [MetricGroup(lambda it: it, [Metric("broken", "gauge", "", lambda it: 1 / it.pop())])]
     async with endpoint.serving("127.0.0.1:0", broken, [1, 0]) as port:
         with pytest.raises(urllib.error.HTTPError, match="500") as failed:
             await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
@@ -191,7 +191,7 @@ async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
         began_s.append(time.monotonic())
         let_pass(0.02, "a slow collector")
 
-    async with endpoint.serving("127.0.0.1:0", [Group(look, ())], None) as port:
+    async with endpoint.serving("127.0.0.1:0", [MetricGroup(look, ())], None) as port:
         for _ in range(2):
             await asyncio.to_thread(scrape_at, f"127.0.0.1:{port}")
     assert began_s[1] - began_s[0] > 0.15
@@ -199,7 +199,7 @@ async def test_a_flood_of_scrapes_leaves_most_of_the_time_to_the_server():
 
 async def test_scrapes_that_wait_share_an_answer_so_that_abandoned_ones_do_not_pile_up():
     looks = []
-    async with endpoint.serving("127.0.0.1:0", [Group(looks.append, ())], None) as port:
+    async with endpoint.serving("127.0.0.1:0", [MetricGroup(looks.append, ())], None) as port:
         streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(10)]
         for _, writer in streams:
             writer.write(b"GET /metrics HTTP/1.1\r\n\r\n")

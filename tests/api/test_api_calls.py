@@ -25,7 +25,7 @@ from keelfs.api.client import Client
 from keelfs.api.options import Options, config_of
 from keelfs.api.runner import runner
 from keelfs.base.pidfd import pidfd_open
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import ObjectDenied
 from tests.cluster import Cluster
 from tests.waiting import DEADLINE_S, until, wait_for
@@ -228,7 +228,7 @@ def test_a_store_that_refuses_is_explained(url: str, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr("keelfs.client.assembly.VolumeStore.probe", refuse)
     monkeypatch.setattr("keelfs.client.assembly.is_local", lambda _: is_local)
-    monkeypatch.setattr("keelfs.client.assembly.Bucket.of", lambda _, of=Bucket.of: of("s3://bucket"))
+    monkeypatch.setattr("keelfs.client.assembly.BucketUrl.of", lambda _, of=BucketUrl.of: of("s3://bucket"))
     with pytest.raises(PermissionError, match=rf"does not work: no\. .*{advice}"):
         keelfs.Volume(url)
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from keelfs.admin.backup import cluster_restore
-from keelfs.admin.backup.replay import Replay, Target
-from keelfs.admin.backup.source import Source
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.source import OpenedArchive
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.forked import silent
@@ -110,7 +110,10 @@ class Bucket:
         """The latest state of the first Raft group, or that of an earlier backup."""
 
         def replayed() -> dict[bytes, bytes]:
-            with tempfile.TemporaryDirectory() as place, Replay(self.archive, Target(1, backup), Path(place), silent) as replay:
+            with (
+                tempfile.TemporaryDirectory() as place,
+                ArchiveReplay(self.archive, RecoveryTarget(1, backup), Path(place), silent) as replay,
+            ):
                 replay.run()
                 return dict(replay.store.full_scan())
 
@@ -129,6 +132,8 @@ class Bucket:
                 break
         assert restored == dict(site.server.store.full_scan())
 
-    async def restore(self, data: Path, **wanted: Any) -> cluster_restore.Restored:
-        source = Source(self.archive, self.store.url)
-        return await asyncio.to_thread(cluster_restore.restore, source, cluster_restore.Wanted(data, **wanted), silent)
+    async def restore(self, data: Path, **wanted: Any) -> cluster_restore.RestoredCluster:
+        source = OpenedArchive(self.archive, self.store.url)
+        return await asyncio.to_thread(
+            cluster_restore.restore, source, cluster_restore.ClusterRestoreOptions(data, **wanted), silent
+        )

@@ -131,7 +131,7 @@ async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address
 
 async def store_of_copy(site: Harness, bucket: Bucket, backup: str) -> str:
     """Restore a backup of the volume as a copy, and return the name of the store in which that looks for its data."""
-    opened = source.Source(bucket.archive, bucket.store.url)
+    opened = source.OpenedArchive(bucket.archive, bucket.store.url)
     chosen = source.chosen(opened, "vol", backup)
     done = await ask(site, lambda client: volume_restore.restore(opened, chosen, 0, client, "copy", silent))
     return store_owner.store_urls(done.loaded.volume)[0].rpartition("/")[2]

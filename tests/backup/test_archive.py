@@ -10,7 +10,7 @@ import pytest
 
 from keelfs.admin.backup import source
 from keelfs.metaserver.backup import archive as module
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, Segment, archives_in, chain
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, ArchiveSegment, Base, Earlier, Latest, archives_in, chain
 from keelfs.objects.key_source import key_id
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo
@@ -33,7 +33,7 @@ def add_base(archive: Archive, at: int, timeline: str = FIRST, group: int = 1) -
     return archive.add_base(group, timeline, at, changelog_pb2.ArchivedBase(digest=MARKER), [MARKER, b"chunk"])
 
 
-def add_segment(archive: Archive, base: Base, after: int, last: int) -> Segment:
+def add_segment(archive: Archive, base: Base, after: int, last: int) -> ArchiveSegment:
     segment = changelog_pb2.ArchivedSegment()
     segment.batches.add(records=MARKER, last=last)
     archive.add_segment(base, after, segment)
@@ -146,7 +146,7 @@ def test_names_that_no_cluster_writes_are_ignored(archive: Archive) -> None:
     ids=["in order", "from a base", "nothing new", "two leaders", "a gap", "a gap at first"],
 )
 def test_a_chain_takes_overlaps_and_ends_at_a_gap(after: int, spans: list[tuple[int, int]], wanted: list[object]) -> None:
-    segments = [Segment(FIRST, *span, ObjectInfo("", 0, 0.0)) for span in spans]
+    segments = [ArchiveSegment(FIRST, *span, ObjectInfo("", 0, 0.0)) for span in spans]
     assert [one[1:3] for one in chain(after, segments)] == wanted
 
 

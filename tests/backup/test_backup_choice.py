@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from keelfs.admin.backup import source
-from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
 from keelfs.admin.stores.backup_setup import save_key
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import silent
 from keelfs.cli.commands.backup import time_ns
 from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Latest, archives_in
-from keelfs.objects.garbage import Kind, Needed, SliceSet, is_kept
+from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, is_kept
 from keelfs.objects.key_source import KeyUnusable, key_id
 from keelfs.objects.layout import ORIGIN_SHIFT
 from keelfs.objects.local_dir import LocalDir
@@ -134,17 +134,17 @@ def test_until_does_not_give_an_older_timeline_in_place_of_a_pruned_base(archive
     first = add_base(archive, begin(archive, "old", 10), 10)
     kept = add_base(archive, begin(archive, "new", 20), 30)
     begin(archive, "never started", 40)
-    assert [bases_for(archive, Target(1, until_ns=at(second))) for second in (15, 35, 45)] == [[first], [kept], [kept]]
+    assert [bases_for(archive, RecoveryTarget(1, until_ns=at(second))) for second in (15, 35, 45)] == [[first], [kept], [kept]]
     for second in (5, 25):
         with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
-            bases_for(archive, Target(1, until_ns=at(second)))
+            bases_for(archive, RecoveryTarget(1, until_ns=at(second)))
 
 
 def test_until_does_not_give_an_older_timeline_in_place_of_one_that_was_pruned_whole(archive: Archive) -> None:
     first, _, third = (add_base(archive, begin(archive, f"cluster {second}", second), second) for second in (10, 20, 30))
     archive.remove_bases(1, [first, third])
     with pytest.raises(ArchiveDamaged, match="has no state of Raft group 1"):
-        bases_for(archive, Target(1, until_ns=at(25)))
+        bases_for(archive, RecoveryTarget(1, until_ns=at(25)))
 
 
 @pytest.mark.parametrize(("second", "wanted"), [(5, [10]), (25, [10, 30])], ids=["before all", "pruned"])
@@ -152,9 +152,9 @@ def test_until_without_a_state_names_the_nearest_times_that_have_one(archive: Ar
     add_base(archive, begin(archive, "old", 10), 10)
     add_base(archive, add_base(archive, begin(archive, "new", 20), 30).timeline, 40)
     with pytest.raises(ArchiveDamaged) as refusal:
-        bases_for(archive, Target(1, until_ns=at(second)))
+        bases_for(archive, RecoveryTarget(1, until_ns=at(second)))
     advised = re.findall("--until '(.+?)'", str(refusal.value))
-    assert [bases_for(archive, Target(1, until_ns=time_ns(one)))[0].at for one in advised] == wanted
+    assert [bases_for(archive, RecoveryTarget(1, until_ns=time_ns(one)))[0].at for one in advised] == wanted
 
 
 @pytest.mark.parametrize("is_missing", [True, False], ids=["gap", "damage"])
@@ -162,7 +162,7 @@ async def test_the_time_that_a_broken_restore_advises_gives_all_that_is_intact(
     bucket: Bucket, tmp_path: Path, is_missing: bool
 ) -> None:
     def replayed(until_ns: int) -> set[int]:
-        with Replay(bucket.archive, Target(1, until_ns=until_ns), tmp_path, silent) as replay:
+        with ArchiveReplay(bucket.archive, RecoveryTarget(1, until_ns=until_ns), tmp_path, silent) as replay:
             replay.run()
             return files_in(dict(replay.store.full_scan()))
 
@@ -189,10 +189,10 @@ def test_slices_that_came_with_a_dump_are_kept_while_a_backup_of_another_timelin
     assert [is_kept(one, 10) for one in (9, 10, adopted)] == [True, False, True]
     assert [is_kept(one, 0) for one in (9, adopted)] == [False, False]
     needed = Needed(SliceSet(), SliceSet([adopted]), [], 100, origin=1)
-    assert [needed._replace(kept_below=below).kind(500) for below in (0, 10)] == [Kind.QUEUED, Kind.LIVE]
+    assert [needed._replace(kept_below=below).kind(500) for below in (0, 10)] == [ObjectKind.QUEUED, ObjectKind.LIVE]
 
 
 def test_two_raft_groups_together_keep_what_either_keeps_for_backups() -> None:
     one, other = (Needed(SliceSet(), SliceSet(), [], 100, kept_below=below) for below in (0, 10))
     for both in (one.joined(other), other.joined(one)):
-        assert [both.kind(9), both.kind(10)] == [Kind.LIVE, Kind.LEAKED]
+        assert [both.kind(9), both.kind(10)] == [ObjectKind.LIVE, ObjectKind.LEAKED]

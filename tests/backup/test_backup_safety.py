@@ -18,7 +18,7 @@ import pytest
 
 from keelfs.admin.backup import removal
 from keelfs.admin.backup.rehearsal import rehearse
-from keelfs.admin.backup.replay import Replay, Target
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
 from keelfs.admin.node import protection
 from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
@@ -123,7 +123,7 @@ async def has_key(archive: Archive, key: bytes) -> bool:
     """Whether the latest state in an archive has this recovery key."""
 
     def replayed() -> bool:
-        with tempfile.TemporaryDirectory() as place, Replay(archive, Target(1), Path(place), silent) as replay:
+        with tempfile.TemporaryDirectory() as place, ArchiveReplay(archive, RecoveryTarget(1), Path(place), silent) as replay:
             replay.run()
             return (backups.settings(replay.store) or backups.BackupSettings()).secret == key
 

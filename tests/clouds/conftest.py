@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.base.retry import RetryPolicy
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.store import CloudStore
 from tests.clouds.fake_store import FakeStore
 from tests.integration.object_servers import CREDENTIALS
@@ -31,7 +31,7 @@ def fake(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[FakeStore]
 @pytest.fixture
 def connect(fake: FakeStore) -> Iterator[Callable[[str], CloudStore]]:
     with ExitStack() as stack:
-        yield lambda url: stack.enter_context(closing(CloudStore(Bucket.of(url))))
+        yield lambda url: stack.enter_context(closing(CloudStore(BucketUrl.of(url))))
 
 
 @pytest.fixture

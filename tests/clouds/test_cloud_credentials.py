@@ -24,9 +24,9 @@ from keelfs.csi.node.mount_pod import _variables
 from keelfs.csi.secret import Secret
 from keelfs.metaserver.buckets import Block
 from keelfs.objects.cloud import connection
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.object_store import KEYS_VARIABLE, KeysRefused, NoCredentials, ObjectStoreError, StoreUrlError, once
 from keelfs.objects.volume_settings import VolumeSettings
@@ -100,7 +100,7 @@ def test_the_error_about_refused_keys_names_a_file_from_which_a_running_process_
 def test_changed_keys_are_read_before_they_are_refused(fake: FakeStore, rotate: Callable[[str], object]) -> None:
     rotate("first")
     now_s = [0.0]
-    with closing(Connection(Bucket.of(f"s3://bucket?endpoint={fake.endpoint}"), clock=lambda: now_s[0])) as opened:
+    with closing(BucketConnection(BucketUrl.of(f"s3://bucket?endpoint={fake.endpoint}"), clock=lambda: now_s[0])) as opened:
         for written, used in (("first", "first"), ("", "first"), ("the-second", "the-second")):  # empty while it is written
             rotate(written)
             now_s[0] += 5
@@ -141,9 +141,9 @@ def test_wrong_or_missing_keys_fail_at_once(fake: FakeStore, connect: Connect, r
 
 def test_botocore_signs_a_request_the_same(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
-    account, secret = Connection(Bucket.of("s3://bucket?endpoint=https://s3.example:9000/base&region=here")).login()
+    account, secret = BucketConnection(BucketUrl.of("s3://bucket?endpoint=https://s3.example:9000/base&region=here")).login()
     url = f"{account.base}/%C3%A4%20%2B?partNumber=1&uploadId=a%2Fb"
-    _, headers = account.authorize(Request("PUT", headers={"x-amz-meta-mtime": "1"}, body=[b"x"]), url, secret, 1e9)
+    _, headers = account.authorize(BucketRequest("PUT", headers={"x-amz-meta-mtime": "1"}, body=[b"x"]), url, secret, 1e9)
     request = AWSRequest("PUT", url, {name: value for name, value in headers.items() if name != "authorization"})
     request.context["timestamp"] = headers["x-amz-date"]
     auth = S3SigV4Auth(Credentials(KEY, SECRET), "s3", "here")
@@ -207,7 +207,7 @@ def test_a_tenants_google_key_does_not_choose_where_requests_go(fake: FakeStore)
         with closing(CloudStore(bucket, keys=(("GOOGLE_SERVICE_ACCOUNT_KEY", json.dumps(key | fields)),))) as store:
             store.probe()
 
-    bucket, key = Bucket.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
+    bucket, key = BucketUrl.of(f"gs://bucket?endpoint={fake.endpoint}"), json.loads(google_key(fake.endpoint))
     with FakeStore().running() as internal:
         with pytest.raises(NoCredentials, match="token_uri must be"):
             probe(token_uri=f"{internal.endpoint}/token")

@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 
 from keelfs.objects.cloud import faults, http
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.receipts import HASHED_BYTES_MAX
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.objects.cloud.url_client import UrlClient
@@ -136,8 +136,8 @@ def test_only_the_first_seconds_of_denials_are_transient(store: CloudStore, fake
         return failure(read).transient
 
     times_s = [0.0]
-    with closing(Connection(store.bucket, clock=lambda: times_s[-1])) as connection:
-        read = partial(connection.send, Request("GET", "x"), "read x")
+    with closing(BucketConnection(store.bucket, clock=lambda: times_s[-1])) as connection:
+        read = partial(connection.send, BucketRequest("GET", "x"), "read x")
         read()
         fake.fault = lambda call: call.refuse(403, "AccessDenied")
         with pytest.raises(ObjectDenied) as of_a_command:
@@ -293,7 +293,7 @@ def test_every_upload_asks_for_the_encryption_and_the_class(fake: FakeStore, con
             wanted if method == "PUT" else {}
         )
     assert wanted.items() <= store.bucket.put_headers(1).items()
-    assert Bucket.of("s3://b?sse=AES256").upload_headers == (("x-amz-server-side-encryption", "AES256"),)
+    assert BucketUrl.of("s3://b?sse=AES256").upload_headers == (("x-amz-server-side-encryption", "AES256"),)
 
 
 def test_a_private_authority(fake: FakeStore, connect: Connect, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -387,7 +387,7 @@ def test_a_proxys_etag_does_not_confirm_an_upload(
 def test_a_proxys_etag_does_not_complete_an_export_in_parts_to_azure(fake: FakeStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "a2V5")
     fake.fault = lambda call: call.reply(200, headers={"ETag": '"1"'})
-    with closing(ForeignBucket(Bucket.of(f"az://box?account=name&endpoint={fake.endpoint}"))) as exported:
+    with closing(ForeignBucket(BucketUrl.of(f"az://box?account=name&endpoint={fake.endpoint}"))) as exported:
         upload = uploads.begin(exported, "y", 0)
         assert "proxy" in str(failure(partial(upload.finish, [upload.add(1, [b"data"])])))
 
@@ -430,7 +430,7 @@ def test_a_store_that_is_away_does_not_delay_every_signer(
 
 def test_the_import_of_one_object_learns_its_class(fake: FakeStore) -> None:
     fake.fault = lambda call: call.reply(200, b"x", {"x-amz-storage-class": "GLACIER_IR"})
-    with closing(ForeignBucket(Bucket.of(f"s3://bucket?endpoint={fake.endpoint}"))) as bucket:
+    with closing(ForeignBucket(BucketUrl.of(f"s3://bucket?endpoint={fake.endpoint}"))) as bucket:
         assert bucket.head("x").storage_class == "GLACIER_IR"
 
 

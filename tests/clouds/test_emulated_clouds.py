@@ -13,8 +13,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.http import Http
 from keelfs.objects.object_store import ObjectStoreError, once
 from keelfs.objects.stores import make_store, open_store
@@ -69,9 +69,9 @@ def test_minio_verifies_a_crc64_and_refuses_damage(emulators: Emulators, monkeyp
 
 def test_googles_library_signs_the_same(emulators: Emulators, monkeypatch: pytest.MonkeyPatch) -> None:
     emulators.new_bucket("gcs", monkeypatch)
-    bucket = Bucket.of("gs://bucket/ä b?storage_class=NEARLINE")
+    bucket = BucketUrl.of("gs://bucket/ä b?storage_class=NEARLINE")
     headers = bucket.put_headers(5)
-    ours = Connection(bucket).signer().url("PUT", "vol/1_0_5", headers, 1e9)
+    ours = BucketConnection(bucket).signer().url("PUT", "vol/1_0_5", headers, 1e9)
     code = f"""
 import google.auth
 from google.cloud.storage._signing import generate_signed_url_v4 as sign

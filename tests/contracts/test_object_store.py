@@ -14,7 +14,7 @@ from keelfs.objects.layout import ObjectNames
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectMissing, ObjectStore, Seekable
 from keelfs.objects.stores import open_store
-from keelfs.objects.tiered_store import Tier, TieredStore
+from keelfs.objects.tiered_store import TieredStore, UnderlyingStore
 from tests.clouds.emulators import EMULATED
 
 _buckets = itertools.count()
@@ -33,7 +33,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     elif request.param == "local":
         made = LocalDir(tmp_path / "objects")
     elif request.param == "tiered":
-        target, source = Tier("target:", MemoryStore), Tier("source:", MemoryStore)
+        target, source = UnderlyingStore("target:", MemoryStore), UnderlyingStore("source:", MemoryStore)
         made = TieredStore(target, source, primary=source, block_of=ObjectNames("v").block)
     elif request.param == "s3":
         made = _s3_store(request.getfixturevalue("s3_endpoint"), monkeypatch)

@@ -28,7 +28,7 @@ from keelfs.core.ops.leave_volume import Leave
 from keelfs.core.ops.receive_volume import Receive
 from keelfs.core.snapshots import history
 from keelfs.core.write_buffer import RecordingBuffer
-from keelfs.metaserver.groups.departure import Answer, Departure, Source, Unanswered
+from keelfs.metaserver.groups.departure import Departure, MoveSource, StepAnswer, Unanswered
 from keelfs.metaserver.replica import slices_in_use
 from keelfs.raft.errors import OutcomeUnknown
 
@@ -171,13 +171,13 @@ class Cluster:
             source.departure = None
             return source
 
-    def source(self, group: Group) -> Source:
+    def source(self, group: Group) -> MoveSource:
         async def log(op: e.Op) -> Result:
             return self._execute(op, lambda: self._log(group, op))
 
-        async def send(number: int, step: Step) -> Answer:
+        async def send(number: int, step: Step) -> StepAnswer:
             self.sent.append((number, step))
-            return Answer(self._execute(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
+            return StepAnswer(self._execute(step, lambda: self.deliver(number, step)), self.groups[number].now_ns)
 
         def mirrored_ns() -> int | None:
             return self.mirrored_ns
@@ -185,7 +185,7 @@ class Cluster:
         def now_ns() -> int:
             return group.now_ns
 
-        return Source(
+        return MoveSource(
             group.txn,
             lambda: group.index,
             log,

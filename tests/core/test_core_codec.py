@@ -16,7 +16,7 @@ from keelfs.core.codec import Ledger
 from keelfs.core.data import extents
 from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Dentry, Inode, Session, Settings, Usage, Volume
+from keelfs.core.model import Dentry, Inode, SessionRecord, StateSettings, Usage, Volume
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
@@ -95,7 +95,7 @@ def test_entry(ino: int, kind: int, cookie: int, name: bytes) -> None:
 
 @given(U32, U64, st.binary(max_size=40), TEXT, I64, st.booleans(), U64)
 def test_records(small: int, large: int, secret: bytes, text: str, time: int, flag: bool, seq: int) -> None:
-    session = Session(large, small, seq, secret, text, time, 5)
+    session = SessionRecord(large, small, seq, secret, text, time, 5)
     assert codec.decode_session(large, codec.encode_session(session), 5) == session
     volume = Volume(small, text, large, text * 2, time, flag)
     assert codec.decode_volume(small, codec.encode_volume(volume)) == volume
@@ -104,7 +104,7 @@ def test_records(small: int, large: int, secret: bytes, text: str, time: int, fl
     assert codec.decode_counter(codec.encode_counter(large)) == large
     assert codec.decode_acl(codec.encode_acl(small, large, secret + b"x")) == (small, large, secret + b"x")
     assert codec.decode_count(codec.encode_count(small)) == small
-    ledger = Ledger(Usage(large, seq), Settings(seq, large, small, flag))
+    ledger = Ledger(Usage(large, seq), StateSettings(seq, large, small, flag))
     assert codec.decode_ledger(codec.encode_ledger(ledger)) == ledger
     assert codec.decode_ranges(codec.encode_ranges([(seq, large), (1, 2)])) == [(seq, large), (1, 2)]
 

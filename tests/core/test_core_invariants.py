@@ -19,7 +19,7 @@ from keelfs.core.entry import ROOT
 from keelfs.core.inode import acl, acl_store
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.lock import locks
-from keelfs.core.model import Extent, Limits, Settings, Usage
+from keelfs.core.model import Extent, Limits, StateSettings, Usage
 from keelfs.core.space import budgets
 from tests.acl_text import to_bytes
 
@@ -130,7 +130,7 @@ DAMAGE = {
     ],
     13: [drop(keys.inline(2)), put(keys.inline(3), b"x"), put(keys.inline(2), b"x")],
     14: [
-        put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(8192, 6), Settings(0, 0, 4096)))),
+        put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(8192, 6), StateSettings(0, 0, 4096)))),
         drop(keys.ledger(1)),
         change(4, volume=7),
     ],

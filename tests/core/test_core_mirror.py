@@ -175,7 +175,9 @@ def test_a_mirror_covers_the_volumes_whose_data_is_all_in_its_store(
     whole: bool, only: tuple[str, ...], volumes: tuple[int, ...], covers: tuple[str, ...]
 ) -> None:
     source = Source()
-    at = Copy(source, source.records[1]).at._replace(store=mirror.Store("file:///own", 1, 1, whole, only), volumes=volumes)
+    at = Copy(source, source.records[1]).at._replace(
+        store=mirror.MirrorStoreRecord("file:///own", 1, 1, whole, only), volumes=volumes
+    )
     assert mirror.holdings(source.store, at).covers == covers
     assert not mirror.holdings(source.store, at._replace(store=None)).covers
 

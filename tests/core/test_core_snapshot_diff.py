@@ -10,7 +10,7 @@ import pytest
 from core_world import World
 from test_core_snapshot_machine import Copy, Run, copy_of
 
-from keelfs.client.snapshot_diff import Change, diff
+from keelfs.client.snapshot_diff import DiffEntry, diff
 from keelfs.core import entry as e
 from keelfs.core import keys, reads
 from keelfs.core.access.grant import Grant, Role
@@ -58,7 +58,7 @@ class Direct:
                 response.entries.add(name=one.name, cookie=one.cookie, ino=reads.lookup(txn, request.readdir.ino, one.name).ino)
         return response
 
-    async def diff(self, old: int, new: int = 0) -> list[Change]:
+    async def diff(self, old: int, new: int = 0) -> list[DiffEntry]:
         return await diff(cast("Any", self), b"%d" % old, b"%d" % new if new else None)
 
 

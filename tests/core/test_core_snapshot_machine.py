@@ -24,7 +24,7 @@ from keelfs.core.inode import acl, ancestors, inode_flags
 from keelfs.core.model import CHUNK_BYTES, ZEROS, CopiedRange, Extent, Ino, Inode, KeyChange, Limits
 from keelfs.core.ops import compact_chunk, fallocate, repair, sweep
 from keelfs.core.repair import plan
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.snapshots import catalog, history, namespace
 from keelfs.core.snapshots.catalog import LEFT_OUT, Scope
 from keelfs.core.snapshots.namespace import WithSnapshots
@@ -270,7 +270,7 @@ class Run:
         planned = PlannedChanges(self.world.txn)
         for numbers, stage in plan.STAGES:
             if numbers & {12, 21, 48}:
-                stage(planned, invariants.State(planned), Notes())
+                stage(planned, invariants.State(planned), RepairNotes())
         assert planned.changes() == []
 
     def require_diff_finds_changes(self) -> None:

@@ -8,14 +8,14 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.node.arguments import plan
-from keelfs.csi.node.record import Record
-from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.node.record import NodeMountRecord
+from keelfs.csi.node.settings import PluginSettings
 from keelfs.protos import csi_pb2 as csi
 from tests.csi.node_scene import capability
 
 
-def planned(attached: str) -> Record:
-    host = Mock(settings=NodeSettings(parameters={"mountImage": "keelfs:1", "mountSharing": "volume"}))
+def planned(attached: str) -> NodeMountRecord:
+    host = Mock(settings=PluginSettings(parameters={"mountImage": "keelfs:1", "mountSharing": "volume"}))
     request = csi.NodeStageVolumeRequest(volume_id="a", staging_target_path="/a", volume_capability=capability())
     request.volume_context.update(volume="main", attachedVolumes=attached)
     return plan(host, request)[0]

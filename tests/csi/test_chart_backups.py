@@ -46,7 +46,7 @@ class Chart:
         self.tls = ClientTlsFiles(*(home / issuing.ADMIN / name for name in ("ca.crt", "tls.crt", "tls.key")))
         self.servers: list[Process] = []
         (home / "objects").mkdir()
-        for name, values in issuing.issue(issuing.Wanted("keelfs", replicas, (), 365), {}, time.time()).items():
+        for name, values in issuing.issue(issuing.WantedSecrets("keelfs", replicas, (), 365), {}, time.time()).items():
             self.put_secret(name, values)
         rollout = {"spec": {"replicas": replicas}, "status": {"observedGeneration": 1, "updatedReplicas": replicas}}
         api.put({"kind": "StatefulSet", "metadata": {"name": addresses.NAME, "namespace": "keelfs", "generation": 1}} | rollout)

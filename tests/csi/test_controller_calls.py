@@ -20,7 +20,7 @@ from keelfs.csi import names
 from keelfs.csi.controller import own_volumes, volumes
 from keelfs.csi.controller.service import Controller
 from keelfs.csi.controller.shares import ADMITTED_MAX, RUNNING_MAX
-from keelfs.csi.controller.tree import Tree
+from keelfs.csi.controller.tree import ControllerTree
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
@@ -263,7 +263,7 @@ class Crashes:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.left = 0
         for name in ("_change", "limit", "remove"):
-            monkeypatch.setattr(Tree, name, self._after_coroutine(getattr(Tree, name)))
+            monkeypatch.setattr(ControllerTree, name, self._after_coroutine(getattr(ControllerTree, name)))
         for owner, name in ((AdminClient, "create_volume"), (AdminClient, "destroy_volume"), (own_volumes, "purge_volume")):
             monkeypatch.setattr(owner, name, self._after_function(getattr(owner, name)))
 
@@ -316,14 +316,14 @@ async def test_a_call_outlives_its_caller_and_excludes_others_meanwhile(
 ) -> None:
     step, start = steps(scene)[name], await scene.state()
     await send(scene, step.before)
-    reached, gate, find = asyncio.Event(), asyncio.Event(), Tree.find
+    reached, gate, find = asyncio.Event(), asyncio.Event(), ControllerTree.find
 
-    async def held(tree: Tree, path: str) -> int:
+    async def held(tree: ControllerTree, path: str) -> int:
         reached.set()
         await gate.wait()
         return await find(tree, path)
 
-    monkeypatch.setattr(Tree, "find", held)
+    monkeypatch.setattr(ControllerTree, "find", held)
     first = asyncio.create_task(send(scene, step.call))
     await until(reached.is_set)
     first.cancel()
@@ -381,24 +381,24 @@ async def test_after_a_crash_at_any_step_the_last_reader_still_takes_its_snapsho
 async def test_a_reader_that_races_with_the_deletion_is_refused_and_leaves_nothing(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    directory, first_names = Tree.directory, Tree.first_names
+    directory, first_names = ControllerTree.directory, ControllerTree.first_names
     arrived, looked, ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
-    async def add_late(tree: Tree, parent: int, name: str, mode: int) -> int:
+    async def add_late(tree: ControllerTree, parent: int, name: str, mode: int) -> int:
         if name.startswith("reader-"):
             arrived.set()
             await looked.wait()
         return await directory(tree, parent, name, mode)
 
-    async def look_early(tree: Tree, ino: int) -> set[bytes]:
+    async def look_early(tree: ControllerTree, ino: int) -> set[bytes]:
         found = await first_names(tree, ino)
         if not looked.is_set():
             looked.set()
             await ended.wait()
         return found
 
-    monkeypatch.setattr(Tree, "directory", add_late)
-    monkeypatch.setattr(Tree, "first_names", look_early)
+    monkeypatch.setattr(ControllerTree, "directory", add_late)
+    monkeypatch.setattr(ControllerTree, "first_names", look_early)
     reader = asyncio.create_task(outcome(scene.create("pvc-b", **reading(SNAPSHOT))))
     reader.add_done_callback(lambda _: ended.set())
     await until(arrived.is_set)

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from keelfs.csi.api import ApiError, Json, Kind, Listing
+from keelfs.csi.api import ApiError, Json, ResourceKind, ResourceList
 from keelfs.csi.controller import health
 from keelfs.csi.names import PROBLEM
 from keelfs.protos import admin_pb2
@@ -26,8 +26,8 @@ def api_with(*teams: str, path: str = "", **status: Any) -> AsyncMock:
         volume["metadata"]["annotations"] = {f"{SECRET}name": "own", f"{SECRET}namespace": team}
         objects += (claim, volume)
 
-    async def pages(kind: Kind) -> AsyncIterator[Listing]:
-        yield Listing([one for one in objects if one["kind"] == kind.name], "")
+    async def pages(kind: ResourceKind) -> AsyncIterator[ResourceList]:
+        yield ResourceList([one for one in objects if one["kind"] == kind.name], "")
 
     return AsyncMock(pages=pages)
 

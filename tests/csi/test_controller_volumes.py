@@ -16,7 +16,7 @@ from keelfs.core.cluster import formats
 from keelfs.core.entry import CreateSnapshot
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.tree import Tree
+from keelfs.csi.controller.tree import ControllerTree
 from keelfs.csi.parameters import VolumeAttributes, quantity
 from keelfs.csi.secret import VOLUME_KEY
 from keelfs.csi.serving import Mode
@@ -222,15 +222,15 @@ async def test_a_directory_that_has_taken_the_place_of_a_claim_is_left_alone(sce
 async def test_a_directory_that_takes_the_place_during_the_deletion_is_left_alone(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made, remove = await scene.create("pvc-a"), Tree.remove
+    made, remove = await scene.create("pvc-a"), ControllerTree.remove
 
-    async def late(tree: Tree, path: str, ino: int, **how: Any) -> None:
+    async def late(tree: ControllerTree, path: str, ino: int, **how: Any) -> None:
         if path == "k8s/pvc-a":
             await scene.move(path, "k8s/moved")
             await scene.mkdir(path)
         await remove(tree, path, ino, **how)
 
-    monkeypatch.setattr(Tree, "remove", late)
+    monkeypatch.setattr(ControllerTree, "remove", late)
     await scene.call("DeleteVolume", volume_id=made.volume_id)
     assert {"k8s/pvc-a", "k8s/moved"} <= await scene.state()
 

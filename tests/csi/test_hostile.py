@@ -16,10 +16,10 @@ from keelfs.base.errors import ClientError
 from keelfs.csi.api import CLAIM, ApiError
 from keelfs.csi.node import child, mount
 from keelfs.csi.node.credentials import Credentials
-from keelfs.csi.node.record import Record
+from keelfs.csi.node.record import NodeMountRecord
 from keelfs.csi.node.state_dir import CA, StateDir
 from keelfs.csi.secret import Secret
-from keelfs.csi.sidecar.tokens import Need, Renewer, User
+from keelfs.csi.sidecar.tokens import NeededSecret, Renewer, User
 from keelfs.tls.certificates import make_missing
 from tests.csi.objects import Json
 
@@ -53,7 +53,7 @@ def test_a_mount_pod_gets_no_key_that_lies_in_the_ca_file(tmp_path: Path) -> Non
     make_missing(tmp_path, "csi", (), ())
     ca, ca_key, cert, key = ((tmp_path / name).read_text() for name in ("ca.crt", "ca.key", "csi.crt", "csi.key"))
     credentials = Credentials.parse({"servers": "meta", "ca.crt": ca + ca_key, "tls.crt": cert, "tls.key": key})
-    record = Record(key="0", owner="0", volume="main", path="data", handle="", settings={}, options=[])
+    record = NodeMountRecord(key="0", owner="0", volume="main", path="data", handle="", settings={}, options=[])
     host: Any = SimpleNamespace(name="node1", times=SimpleNamespace(token_s=60))
     state = StateDir(tmp_path / "state", os.geteuid())
     state.path.mkdir()
@@ -86,7 +86,7 @@ class FailingApi:
 async def test_an_unexpected_failure_with_one_token_does_not_stop_the_webhook() -> None:
     api: Any = FailingApi()
     renewer = Renewer(api, 3600)
-    renewer.follow({"uid": User("app", (Need("team", "data", "token"),))})
+    renewer.follow({"uid": User("app", (NeededSecret("team", "data", "token"),))})
     await renewer.write_due()
     assert len(api.events) == 1
     assert "a value" not in api.events[0]
@@ -110,10 +110,10 @@ async def test_a_mount_that_never_answers_holds_up_only_one_probe(tmp_path: Path
         async def result(self) -> None:
             raise ClientError("no answer", errno=errno.ETIMEDOUT)
 
-    monkeypatch.setattr(mount, "Call", Stuck)
+    monkeypatch.setattr(mount, "ChildCall", Stuck)
     host: Any = SimpleNamespace(cgroup_root=tmp_path, key_dir=tmp_path, volume_key_dir=tmp_path.joinpath)
-    record = Record(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
-    probed = mount.Mount(host, tmp_path / "home", record)
+    record = NodeMountRecord(key="1", owner="1", volume="main", path="", handle="", settings={}, options=[])
+    probed = mount.NodeMount(host, tmp_path / "home", record)
     assert [await probed._is_dead() for _ in range(3)] == [False] * 3  # noqa: SLF001
     calls[0].has_ended = True
     await probed._is_dead()  # noqa: SLF001

@@ -15,9 +15,9 @@ from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.control_groups import PodGroup
 from keelfs.csi.node.host import Host
 from keelfs.csi.node.mount_pod import Cause
-from keelfs.csi.node.record import Record
+from keelfs.csi.node.record import NodeMountRecord
 from keelfs.csi.node.state_dir import StateDir
-from keelfs.fuseclient.takeover.status import State, Status
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus
 
 UID: Final = "0a1b2c3d-0000-4000-8000-123456789abc"
 _SLICE: Final = f"pod{UID.replace('-', '_')}.slice"
@@ -36,15 +36,15 @@ class FullNode:
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s, self.slots, self.has_placeholder, self.asked = 1000.0, 0, True, 0
         self.pods: dict[str, Json] = {}
-        self.record = Record(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[])
+        self.record = NodeMountRecord(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[])
         self.state = Mock(StateDir, path=root / "id/state", **{"is_leaving.return_value": False})
-        self.hold("", State.STARTING, is_alive=False)
+        self.hold("", HolderState.STARTING, is_alive=False)
         monkeypatch.setattr(pod_reconciler, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         host = Host("node1", root, root, root, cast("Cluster", self), cgroup_root=root)
         self.reconciler = pod_reconciler.PodReconciler(host, self.record, self.state, Mock())
 
-    def hold(self, pod: str, state: State, *, is_alive: bool = True) -> None:
-        self.state.status.return_value, self.state.has_holder.return_value = Status(state, holder=pod), is_alive
+    def hold(self, pod: str, state: HolderState, *, is_alive: bool = True) -> None:
+        self.state.status.return_value, self.state.has_holder.return_value = HolderStatus(state, holder=pod), is_alive
 
     async def run(self, seconds: int) -> None:
         for _ in range(seconds):
@@ -53,7 +53,7 @@ class FullNode:
 
     async def start(self) -> str:
         await self.run(3)
-        self.hold(self.record.pod, State.SERVING)
+        self.hold(self.record.pod, HolderState.SERVING)
         await self.run(1)
         return self.record.pod
 
@@ -103,7 +103,7 @@ async def test_an_earlier_pod_gets_its_weight_while_its_successor_waits(node: Fu
     uid = UID.replace("a", "b")
     weight = put(tmp_path / f"kubepods/burstable/pod{uid}/cpu.weight", "1\n")
     node.has_placeholder, node.record.pod, node.pods["old"] = False, "old", {"metadata": {"uid": uid}, "status": {}}
-    node.hold("old", State.SERVING)
+    node.hold("old", HolderState.SERVING)
     for _ in range(2):
         await node.run(5)
         assert (weight.read_text(), list(node.pods)) == ("157", ["old", node.record.pod])
@@ -112,7 +112,7 @@ async def test_an_earlier_pod_gets_its_weight_while_its_successor_waits(node: Fu
 
 async def test_a_crashed_pod_keeps_its_slot_until_its_successor_serves(node: FullNode) -> None:
     first = await node.start()
-    node.hold(first, State.SERVING, is_alive=False)
+    node.hold(first, HolderState.SERVING, is_alive=False)
     await node.run(60)
     assert list(node.pods) == [first, node.record.pod]
     node.slots = 1
@@ -123,7 +123,7 @@ async def test_a_worker_that_the_kernel_kills_is_reported_until_the_mount_serves
     weight = put(tmp_path / f"kubepods/burstable/pod{UID}/cpu.weight", "1\n")
     pod = await node.start()
     assert weight.read_text() == "157"
-    node.hold(pod, State.STARTING)
+    node.hold(pod, HolderState.STARTING)
     put(weight.with_name("memory.events"), "oom 1\noom_kill 1\n")
     await node.run(5)
     assert node.reconciler.trouble == mount_pod.OUT_OF_MEMORY

@@ -19,11 +19,11 @@ from keelfs.csi.node.cluster import Cluster
 from keelfs.csi.node.host import Host, Times
 from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.pod_reconciler import PodReconciler
-from keelfs.csi.node.record import Record
-from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.node.record import NodeMountRecord
+from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.fuseclient.takeover import descriptors
-from keelfs.fuseclient.takeover.status import State, Status, write_status
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, write_status
 from tests.waiting import until
 
 
@@ -46,7 +46,7 @@ def cluster() -> FakeCluster:
 
 @pytest.fixture
 def host(tmp_path: Path, cluster: FakeCluster) -> Host:
-    settings = NodeSettings(parameters={"mountImage": "keelfs:1"})
+    settings = PluginSettings(parameters={"mountImage": "keelfs:1"})
     paths = tmp_path, tmp_path / "keys", tmp_path / "none"
     return Host("node1", *paths, cast("Cluster", cluster), Times(report_s=0), settings, {})
 
@@ -59,18 +59,20 @@ def fetch(monkeypatch: pytest.MonkeyPatch) -> Mock:
 
 
 @pytest.fixture
-def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.Mount:
+def mount(host: Host, fetch: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> node_mount.NodeMount:
     """It has served, and has lost its last volume. Then the driver has restarted."""
     monkeypatch.setattr(mount_table, "mounted_at", lambda path: mount_table.MountedAt("0:1", path, "fuse.keelfs"))
-    monkeypatch.setattr(node_mount, "Call", lambda *_, **__: AsyncMock())
+    monkeypatch.setattr(node_mount, "ChildCall", lambda *_, **__: AsyncMock())
     (tmp_path / "id/state").mkdir(parents=True)
-    write_status(tmp_path / "id/state", Status(State.SERVING, holder="first"))
-    record = Record(key="0", owner="0", volume="main", path="", handle="", settings={}, options=[], served=True, pod="first")
-    return node_mount.Mount(host, tmp_path / "id", record)
+    write_status(tmp_path / "id/state", HolderStatus(HolderState.SERVING, holder="first"))
+    record = NodeMountRecord(
+        key="0", owner="0", volume="main", path="", handle="", settings={}, options=[], served=True, pod="first"
+    )
+    return node_mount.NodeMount(host, tmp_path / "id", record)
 
 
 async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
-    mount: node_mount.Mount, cluster: FakeCluster, fetch: Mock
+    mount: node_mount.NodeMount, cluster: FakeCluster, fetch: Mock
 ) -> None:
     with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):
         running = asyncio.create_task(mount.run())
@@ -81,7 +83,7 @@ async def test_a_pod_that_still_stores_data_is_not_deleted_for_lack_of_a_spare(
 
 
 async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
-    mount: node_mount.Mount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    mount: node_mount.NodeMount, host: Host, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = time.monotonic() + host.times.token_s - 600
     monkeypatch.setattr(node_mount, "time", SimpleNamespace(monotonic=lambda: now_s))
@@ -97,7 +99,7 @@ async def test_a_mount_without_users_waits_for_room_only_while_its_token_lasts(
 
 
 async def test_a_mount_outlives_a_failure_to_report_its_problem(
-    mount: node_mount.Mount, monkeypatch: pytest.MonkeyPatch
+    mount: node_mount.NodeMount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mount, "warn", warn := AsyncMock(side_effect=RuntimeError))
     with descriptors.listen(mount.home / "state" / descriptors.HOLDER_SOCKET):

@@ -383,7 +383,7 @@ async def test_replicas_share_a_certificate_and_renew_it_without_a_gap(server, a
         made("Secret", certificate.NAME, "keelfs"), made("MutatingWebhookConfiguration", certificate.NAME, webhooks=hooks)
     )
     contexts = [ssl.create_default_context(ssl.Purpose.CLIENT_AUTH) for _ in range(2)]
-    replicas = [certificate.Certificate(api, context) for context in contexts]
+    replicas = [certificate.WebhookCertificate(api, context) for context in contexts]
     for replica in replicas:
         await replica.refresh(time.time() - 0.6 * certificate.LIFETIME_S)
     (old,) = {is_trusted(server, context) for context in contexts}

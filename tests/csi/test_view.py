@@ -12,11 +12,11 @@ from keelfs.csi.api import Api, timestamp
 from keelfs.csi.node.mount_pod import OUT_OF_MEMORY
 from keelfs.csi.view import observer, records
 from keelfs.csi.view.rules import RECENT_S, RULES
-from keelfs.csi.view.survey import Records, Survey
+from keelfs.csi.view.survey import ClusterRecords, Survey
 from keelfs.dashboard import kubernetes
 from keelfs.dashboard.kubernetes import Known, limit_of
-from keelfs.metaserver.activity.claims import Mark
-from keelfs.metaserver.activity.mount_reports import Moment, Sums
+from keelfs.metaserver.activity.claims import KubernetesMark
+from keelfs.metaserver.activity.mount_reports import Moment, TallySummary
 from keelfs.metaserver.admin import hints
 from keelfs.metaserver.background.limit_survey import Fullest
 from keelfs.protos.activity_pb2 import Directory, Limit
@@ -29,11 +29,11 @@ NOW = timestamp(NOW_S)
 READERS = {
     "Pod": records.Pod.of,
     "PersistentVolumeClaim": records.Claim.of,
-    "PersistentVolume": records.Volume.of,
+    "PersistentVolume": records.PersistentVolume.of,
     "StorageClass": records.StorageClass.of,
     "Node": records.Node.of,
     "CSINode": records.node_with_driver,
-    "Event": records.Event.of,
+    "Event": records.WarningEvent.of,
 }
 HANDLE = "pv-team-data"
 
@@ -43,7 +43,7 @@ def survey(*objects, limits=()):
     usual = [storage_class(), *node("n0"), *bound("data"), pod("app", "data"), mount_pod("m", HANDLE)]
     every = {one["metadata"]["uid"]: one for one in (*usual, *objects)}.values()
     found = ([record for one in every if one["kind"] == kind and (record := read(one))] for kind, read in READERS.items())
-    return Survey(Records(*found), limits, "keelfs", NOW_S)
+    return Survey(ClusterRecords(*found), limits, "keelfs", NOW_S)
 
 
 def problem(made):
@@ -236,13 +236,13 @@ def test_other_pages_name_claims_and_repeat_no_finding():
     assert [bool(known.sized_claim("main", b"/claims/team/" + name)) for name in (b"data", b"more")] == [False, True]
     rule, seen = (
         hints.MOUNT_RULES[1],
-        hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), Sums(), 0, "", 0),
+        hints.Seen(SimpleNamespace(id=1, volume=1), Moment(host="m", mountpoint="/mnt"), TallySummary(), 0, "", 0),
     )
     given = [
-        *hints.about_mounts([hints.Finding(rule, 3, one) for one in (seen, seen._replace(claim="team/data"))], str),
+        *hints.about_mounts([hints.RuleMatch(rule, 3, one) for one in (seen, seen._replace(claim="team/data"))], str),
         *hints.about_hot([Directory(volume="main", ino=7, mounts=3, changes_per_s=9, persistent_volume="pv-team-more")]),
-        hints.about_quota("main", Fullest(0.9, 0, 7), b"", Mark("pv-team-more")),
-        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", Mark("pv-team-more")),
+        hints.about_quota("main", Fullest(0.9, 0, 7), b"", KubernetesMark("pv-team-more")),
+        hints.about_quota("copy", Fullest(0.9, 0, 8), b"", KubernetesMark("pv-team-more")),
     ]
     assert [one.text for one in known.hints(given)] == [
         *["The mount of team/data and 1 more on n0 returns I/O errors to programs (3 in the last 0 s)."] * 2,
@@ -304,7 +304,7 @@ async def test_visitors_share_one_list_which_follows_changes_and_ends_when_they_
         odd = pod("odd", "data", creationTimestamp="never")
         server.put(*bound("data"), *(pod(f"p{number}", "data") for number in range(1200)), odd)
         api = Api.connect("dashboard", server.kubeconfig)
-        made = observer.Observer(api, "keelfs", lambda: now_s[0])
+        made = observer.KubernetesObserver(api, "keelfs", lambda: now_s[0])
         before = asyncio.all_tasks()
         assert await asyncio.gather(*(pods() for _ in range(5))) == [1200] * 5
         server.put(pod("p0", "data"), change="DELETED")
@@ -326,7 +326,7 @@ async def test_a_kubernetes_that_hangs_holds_up_no_other_page(monkeypatch):
 
     monkeypatch.setattr(kubernetes, "_PATIENCE_S", 0)
     before = asyncio.all_tasks()
-    visit = SimpleNamespace(kubernetes=observer.Observer(SimpleNamespace(pages=pages), "keelfs"), has=bool)
+    visit = SimpleNamespace(kubernetes=observer.KubernetesObserver(SimpleNamespace(pages=pages), "keelfs"), has=bool)
     try:
         async with asyncio.timeout(5):  # the page about Kubernetes waits for 10 s
             assert await kubernetes.known(visit) == Known(None, {"Kubernetes": "the lists of Kubernetes are still loading"})

@@ -26,9 +26,9 @@ from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.dashboard import advice, answers, change_search, drawing, logins, pages
-from keelfs.dashboard.answers import Answers, Pace, Question
-from keelfs.dashboard.clients import Line
-from keelfs.dashboard.visit import Fields
+from keelfs.dashboard.answers import AnswerCache, CostLimiter, Question
+from keelfs.dashboard.clients import VisitorAccess
+from keelfs.dashboard.visit import FormFields
 from keelfs.protos import changelog_pb2
 from tests.keelfs.fake_admin import FakeCluster, admin_of
 from tests.waiting import until
@@ -84,7 +84,7 @@ def test_a_chart_shows_gaps_and_single_values():
     ],
 )
 def test_the_overview_counts_every_source(level, problems, unread, expected):
-    assert advice.overall(advice.Health(level, "Own.", "Advice."), problems, unread) == expected
+    assert advice.overall(advice.HealthSummary(level, "Own.", "Advice."), problems, unread) == expected
 
 
 @pytest.mark.parametrize(
@@ -124,12 +124,12 @@ def test_a_server_that_lacks_a_call_is_to_be_upgraded():
 
 
 def line_of(name):
-    return Line(None, name, f"token of {name}", "127.0.0.1")
+    return VisitorAccess(None, name, f"token of {name}", "127.0.0.1")
 
 
 async def test_requests_share_a_call_but_logins_share_no_answer():
     clock, calls = Clock(), []
-    kept, question = Answers(clock), Question(lambda line: calls.append(line.name) or line.name)
+    kept, question = AnswerCache(clock), Question(lambda line: calls.append(line.name) or line.name)
     found = await asyncio.gather(*[kept.get(line_of(name), question) for name in "ab" * 50])
     assert ([one.value for one in found], sorted(calls)) == (list("ab" * 50), ["a", "b"])
     clock.now_s += 60
@@ -147,7 +147,7 @@ async def test_an_old_answer_outlives_silence_but_not_a_refusal():
         return "secret"
 
     clock = Clock()
-    kept, question, seen = Answers(clock), Question(ask), []
+    kept, question, seen = AnswerCache(clock), Question(ask), []
     while outcomes:
         clock.now_s += 60
         try:
@@ -160,7 +160,7 @@ async def test_an_old_answer_outlives_silence_but_not_a_refusal():
 
 
 async def test_a_flood_of_one_name_is_bounded_and_delays_no_other():
-    kept, free, calls = Answers(Clock()), threading.Event(), []
+    kept, free, calls = AnswerCache(Clock()), threading.Event(), []
     question = Question(lambda line, number: calls.append(number) or line.name == "b" or free.wait(), scans=True)
     flood = asyncio.gather(*[kept.get(line_of("a"), question, number) for number in range(100)], return_exceptions=True)
     try:
@@ -175,12 +175,12 @@ async def test_a_flood_of_one_name_is_bounded_and_delays_no_other():
 async def test_a_session_page_without_a_number_asks_nothing():
     """The leader would sort all sessions, outside the budget for scans."""
     with pytest.raises(ClientError, match="no session 0"):
-        await pages.session(SimpleNamespace(query=Fields(b"")))
+        await pages.session(SimpleNamespace(query=FormFields(b"")))
 
 
 def test_costs_are_spread_over_time():
     clock = Clock()
-    pace = Pace(clock)
+    pace = CostLimiter(clock)
     assert [pace.charge(answers.BURST_S), pace.charge(1), pace.charge(1)] == [0, 1, 2]
     clock.now_s += 3600
     assert [pace.charge(answers.BURST_S), pace.charge(1)] == [0, 1]
@@ -201,10 +201,10 @@ def test_a_search_finds_each_change_once_however_large_the_entries_are(sizes, te
             yield changelog_pb2.Changes(changes=log[index - 1], index=index)
 
     client = SimpleNamespace(changelog_stat=lambda _: changelog_pb2.StatReply(first=1, last=len(log)), watch=watch)
-    found = [change_search.search(client, change_search.Wanted("", b"", text, None), clock)]
+    found = [change_search.search(client, change_search.ChangeQuery("", b"", text, None), clock)]
     while found[-1].older is not None:
         began_s = clock.now_s
-        found.append(change_search.search(client, change_search.Wanted("", b"", text, found[-1].older), clock))
+        found.append(change_search.search(client, change_search.ChangeQuery("", b"", text, found[-1].older), clock))
         assert clock.now_s - began_s < 1.5
     expected = [(one.index, one.item) for entry in log for one in entry if text in one.op]
     assert [one.position for page in found for one in page.changes] == expected[::-1]

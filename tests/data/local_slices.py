@@ -10,7 +10,7 @@ from keelfs.client.attr import Attr
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import reads
 from keelfs.core.data.extents import Extent
-from keelfs.objects.slices import ZEROS, NewSlice
+from keelfs.objects.slices import ZEROS, SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from tests.fuseclient.local_meta import ROOT, LocalMeta
 
@@ -24,7 +24,7 @@ class LocalSlices(MetaSliceService):
         self.meta = LocalMeta(f'{{"inline_bytes": {inline_bytes}}}')
         self.meta.populate(ROOT, [b"%d" % number for number in range(40)])
         super().__init__(self.meta)
-        self.commits: list[tuple[int, list[NewSlice], bool]] = []
+        self.commits: list[tuple[int, list[SliceToCommit], bool]] = []
         self.committed: set[int] = set()
         self.refuse: int = 0  # errno of the next commit
         self.lose: str = ""  # "before" or "after" the next commit takes effect its answer is lost
@@ -58,7 +58,7 @@ class LocalSlices(MetaSliceService):
     async def commit(
         self,
         ino: int,
-        slices: Sequence[NewSlice],
+        slices: Sequence[SliceToCommit],
         mtime_ns: int,
         kill_priv: bool,
         *,

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import pytest
 
 from keelfs.client.blocks.disk import policy
-from keelfs.client.blocks.disk.policy import SECOND_NS, Candidate, Demand, Past, Use
+from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, Past
 
 BLOCKS = 400
 
@@ -17,18 +17,18 @@ class Simulation:
     """A cache of BLOCKS that sees only eight random samples for each decision. An access takes `pace_s`."""
 
     def __init__(self, pace_s: float) -> None:
-        self.files: dict[str, Use] = {}
+        self.files: dict[str, BlockUse] = {}
         self.now_ns = 10**18
         self._pace_ns = round(pace_s * SECOND_NS)
         self._history: dict[str, Past] = {}
-        self._pool = policy.Pool()
+        self._pool = policy.EvictionPool()
         self._chance = random.Random(0)
 
-    def hits(self, names: Iterable[str], demand: Demand = Demand.READ) -> float:
+    def hits(self, names: Iterable[str], demand: OfferReason = OfferReason.READ) -> float:
         found = [self._access(name, demand) for name in names]
         return sum(found) / len(found)
 
-    def _access(self, name: str, demand: Demand) -> bool:
+    def _access(self, name: str, demand: OfferReason) -> bool:
         self.now_ns += self._pace_ns
         if (use := self.files.get(name)) is not None:
             self.files[name] = policy.after_read(use, self.now_ns, SECOND_NS) or use
@@ -39,11 +39,11 @@ class Simulation:
                 self._pool.offer(sample)
             past = self._history.get(name, past)
             if (victim := policy.victim(self._pool.oldest(self._look_up), demand, past, self.now_ns, SECOND_NS)) is None:
-                if demand is Demand.READ:
+                if demand is OfferReason.READ:
                     self._history[name] = past.after_miss(self.now_ns, SECOND_NS)
                 return False
             self._history[victim.path] = Past(self.files.pop(victim.path).at_ns)
-        self.files[name] = Use.of(policy.first_use(demand, past, self.now_ns).mtime_ns)
+        self.files[name] = BlockUse.of(policy.first_use(demand, past, self.now_ns).mtime_ns)
         return False
 
     def _look_up(self, name: str) -> Candidate | None:
@@ -55,8 +55,8 @@ def data_set(name: str, share: float) -> list[str]:
 
 
 @pytest.mark.parametrize(("pace_s", "passes"), [(0.05, 1), (0.05, 2), (5, 2)])
-@pytest.mark.parametrize("demand", [Demand.READ, Demand.PREFETCHED, Demand.WRITTEN])
-def test_a_scan_or_checkpoint_does_not_evict_the_working_set(pace_s: float, passes: int, demand: Demand) -> None:
+@pytest.mark.parametrize("demand", [OfferReason.READ, OfferReason.PREFETCHED, OfferReason.WRITTEN])
+def test_a_scan_or_checkpoint_does_not_evict_the_working_set(pace_s: float, passes: int, demand: OfferReason) -> None:
     cache, working = Simulation(pace_s), data_set("working", 0.8)
     cache.hits(working * passes)
     cache.hits(data_set("scan", 5), demand)
@@ -67,7 +67,7 @@ def test_reading_what_was_prefetched_is_still_one_scan() -> None:
     cache, working, scan = Simulation(1), data_set("working", 0.5), data_set("scan", 5)
     cache.hits(working * 2)
     for at in range(0, len(scan), 20):
-        cache.hits(scan[at : at + 20], Demand.PREFETCHED)
+        cache.hits(scan[at : at + 20], OfferReason.PREFETCHED)
         cache.hits(scan[at : at + 20])
     assert cache.hits(working) == 1
     assert sum(use.reads == policy.REUSED for use in cache.files.values()) == len(working)
@@ -112,5 +112,5 @@ def test_half_of_a_data_set_of_twice_the_limit_stays(pace_s: float, is_shuffled:
 def test_a_warm_up_gets_in_at_once() -> None:
     cache, model = Simulation(0.05), data_set("model", 0.7)
     cache.hits(data_set("old", 1) * 2)
-    cache.hits(model, Demand.WARMED)
+    cache.hits(model, OfferReason.WARMED)
     assert cache.hits(model) == 1

@@ -17,21 +17,20 @@ from keelfs.client.data import compaction
 from keelfs.client.data.background_compaction import EXTENTS_CLOSED
 from keelfs.client.data.compaction import ASKED, BY_ITSELF, Range, plan
 from keelfs.client.data.data_path import StoreDataPath
-from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX
-from keelfs.core.model import Extent as StateExtent
+from keelfs.core.model import CHUNK_SLICES_MAX, EXTENTS_MAX, Extent
 from keelfs.core.ops import compact_chunk
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.object_store import ObjectStoreError
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
 from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES
 SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
 
 
-def row(*fields: tuple[int, int, int, int]) -> list[Extent]:
+def row(*fields: tuple[int, int, int, int]) -> list[SliceExtent]:
     """Position, length, slice, size of the slice; from its start."""
-    return [Extent(pos, length, slice_id, 0, size, False) for pos, length, slice_id, size in fields]
+    return [SliceExtent(pos, length, slice_id, 0, size, False) for pos, length, slice_id, size in fields]
 
 
 def test_neighbours_become_one_and_holes_stay() -> None:
@@ -67,8 +66,8 @@ def test_a_mount_does_by_itself_only_what_pays() -> None:
 
 def test_both_sides_name_extents_alike() -> None:
     seen = [(0, 10, 1, 0, 10, False), (10, 5, 7, 3, 90, True), (20, 5, ZEROS, 0, 0, False)]
-    ours = compaction.digest([Extent(*one) for one in seen])
-    assert ours == compact_chunk.digest([StateExtent(*one) for one in seen])
+    ours = compaction.digest([SliceExtent(*one) for one in seen])
+    assert ours == compact_chunk.digest([Extent(*one) for one in seen])
 
 
 class World:

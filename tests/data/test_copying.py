@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.base.rate import Pace
 from keelfs.objects import block
-from keelfs.objects.copying import Outcome, copy_block
+from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size, object_key
 from keelfs.objects.object_store import ObjectStoreError
@@ -32,21 +32,21 @@ def put(store: MemoryStore, slice_id: int, size: int, skip: int = -1) -> list[st
 def test_a_block_is_copied_once_and_verified() -> None:
     source, target = MemoryStore(), MemoryStore()
     [key] = put(source, 1, 1000)
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is Outcome.COPIED
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.COPIED
     assert source.objects == target.objects
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is Outcome.THERE
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.THERE
     assert (len(source.gets), target.puts) == (1, 1)
     target.objects[key] = target.objects[key][:500]  # torn by a crash
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is Outcome.COPIED
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.COPIED
 
 
 def test_damage_is_not_copied_and_absence_is_told() -> None:
     source, target = MemoryStore(), MemoryStore()
     [key] = put(source, 1, 1000)
     source.damage(key, 77)
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is Outcome.DAMAGED
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.DAMAGED
     absent = object_key("v", 2, 0, 5)
-    assert copy_block(source, target, absent, NAMES.block(absent), Pace(0)) is Outcome.MISSING
+    assert copy_block(source, target, absent, NAMES.block(absent), Pace(0)) is CopyOutcome.MISSING
     source.fail_gets = [ObjectStoreError("away", transient=True)]
     with pytest.raises(ObjectStoreError, match="away"):
         copy_block(source, target, key, NAMES.block(key), Pace(0))
@@ -58,9 +58,9 @@ def test_another_blocks_object_is_not_copied_and_not_left() -> None:
     [key], [other] = put(source, 1, 1000), put(source, 2, 1000)
     good = source.objects[key]
     source.objects[key] = source.objects[other]
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is Outcome.DAMAGED
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0)) is CopyOutcome.DAMAGED
     target.objects[key], source.objects[key] = source.objects[other], good
-    assert copy_block(source, target, key, NAMES.block(key), Pace(0), deep=True) is Outcome.COPIED
+    assert copy_block(source, target, key, NAMES.block(key), Pace(0), deep=True) is CopyOutcome.COPIED
     assert target.objects[key] == good
 
 

@@ -21,12 +21,12 @@ from keelfs.base.tasks import result_of
 from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.disk import files
-from keelfs.client.blocks.disk.health import ERROR, Health
+from keelfs.client.blocks.disk.health import ERROR, DiskHealth
 from keelfs.client.blocks.disk_tier import DiskTier
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.open_files import CacheFile
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.tier import Fetch, Found, Span
+from keelfs.client.blocks.tier import BlockData, BlockSpan, Fetch
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.codec import Codec
@@ -89,7 +89,10 @@ async def test_the_disk_cache_serves_and_repairs(disk: Disk, offset: int, size: 
 async def test_a_failed_read_of_a_range_counts_as_an_error_and_not_as_damage(disk: Disk, code: int, scores: list[int]) -> None:
     await disk.write(CONTENT)
     assert await disk.fetches(0, len(CONTENT))
-    with mock.patch.object(CacheFile, "read", side_effect=OSError(code, "failed")), mock.patch.object(Health, "blame") as blame:
+    with (
+        mock.patch.object(CacheFile, "read", side_effect=OSError(code, "failed")),
+        mock.patch.object(DiskHealth, "blame") as blame,
+    ):
         assert await disk.fetches(80_000, 100)
     assert [call.args[0] for call in blame.call_args_list] == scores
     assert await disk.fetches(0, BLOCK) == (code == errno.EIO)  # only then is the file removed
@@ -165,8 +168,8 @@ async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
     asked: list[bool] = []
     monkeypatch.setattr(CacheDisk, "put", lambda _, is_direct, **__: asked.append(is_direct))
 
-    async def read(fetch: Fetch) -> Found:
-        return Found(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
+    async def read(fetch: Fetch) -> BlockData:
+        return BlockData(0, memoryview(CONTENT)[:BLOCK], CONTENT[:BLOCK])
 
     async def absent() -> None:
         return None
@@ -180,5 +183,5 @@ async def test_read_blocks_bypass_the_page_cache_until_the_disk_falls_behind(
 
     tier = DiskTier(SimpleNamespace(run=run), SimpleNamespace(read=read), disk.settings, BlockMemory(16 * BLOCK), LoopClock())
     for number in range(6):
-        await tier.read(Fetch(BlockRef(1, number, BLOCK), Span(0, BLOCK), None))
+        await tier.read(Fetch(BlockRef(1, number, BLOCK), BlockSpan(0, BLOCK), None))
     assert asked == [True, True, False, False]  # the last two find the queue full

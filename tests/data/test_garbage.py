@@ -15,7 +15,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes
 from keelfs.base.saved_steps import saved_steps
 from keelfs.objects import garbage, sharing
-from keelfs.objects.garbage import Kind, Needed, SliceSet, slice_of
+from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, slice_of
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
@@ -39,7 +39,7 @@ def filled() -> MemoryStore:
     return store
 
 
-def removed(store: MemoryStore, found: garbage.Finding) -> list[garbage.Count]:
+def removed(store: MemoryStore, found: garbage.GarbageReport) -> list[garbage.ObjectCount]:
     return list(garbage.remove(store, "v", found.leaked, metadata))
 
 
@@ -58,13 +58,13 @@ def test_notes_about_the_volume_are_neither_counted_nor_removed() -> None:
     store.put(object_key("v", 1, 0, 5), [b"12345"])
     store.put(f"v/{sharing.FOLDER}/{sharing.OWNER}", [b"{}"])
     found = garbage.find(store, "v", metadata, 3600, lambda: NOW_S)
-    assert {kind: count.objects for kind, count in found.counts.items() if count.objects} == {Kind.LIVE: 1}
+    assert {kind: count.objects for kind, count in found.counts.items() if count.objects} == {ObjectKind.LIVE: 1}
     assert found.leaked == []
 
 
 def test_what_is_young_stays() -> None:
     found = garbage.find(filled(), "v", metadata, 3600, lambda: 3599.0)
-    assert (found.leaked, found.counts[Kind.YOUNG].objects) == ([], 2)
+    assert (found.leaked, found.counts[ObjectKind.YOUNG].objects) == ([], 2)
 
 
 def test_a_listing_that_breaks_off_removes_nothing() -> None:
@@ -164,7 +164,7 @@ def test_ranges_of_keys_find_what_one_listing_finds(tmp_path: Path, processes: i
         found = find(store.url, "v", state, 1e12, Processes(processes), file)
         assert ([info.key for info in found.leaked], len(found.leaked), found.unknown) == (leaked, 5, unknown)
         assert found.counts == garbage.find(store, "v", lambda: state, 0, lambda: 1e12).counts
-        assert list(garbage.remove(store, "v", found.leaked, lambda: state)) == [garbage.Count(5, 5)]
+        assert list(garbage.remove(store, "v", found.leaked, lambda: state)) == [garbage.ObjectCount(5, 5)]
 
 
 @pytest.mark.parametrize("processes", [1, 2])

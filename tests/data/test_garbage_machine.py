@@ -18,7 +18,7 @@ from keelfs.core.entry import ROOT, Item
 from keelfs.core.model import CopiedRange
 from keelfs.core.ops.compact_chunk import digest
 from keelfs.metaserver.replica import slices_in_use
-from keelfs.objects.garbage import Kind, Needed
+from keelfs.objects.garbage import Needed, ObjectKind
 from tests.core.core_world import World
 
 RANGE = 6
@@ -62,7 +62,7 @@ class Garbage(RuleBasedStateMachine):
     def commit(self, client: int, which: int, at: int, length: int, number: int) -> None:
         """Any number that was ever given, or will be; one that a client's own file has already is its client's mistake."""
         number %= self.given + 2
-        if self.judge().kind(number) is not Kind.LIVE:
+        if self.judge().kind(number) is not ObjectKind.LIVE:
             self.send(client, e.CommitSlices(self.files[which], (e.NewSlice(0, at, number, length, 0, length),), 0, False))
 
     @rule(which=WHICH, to=WHICH, at=AT, at2=AT, length=st.integers(1, 9))
@@ -84,7 +84,7 @@ class Garbage(RuleBasedStateMachine):
     def repack(self, client: int, which: int, number: int, named: list[int]) -> None:
         number %= self.given + 2
         row = reads.read_slices(self.world.txn, self.files[which], 0, 1).chunks.get(0, [])
-        if self.judge().kind(number) is not Kind.LIVE:
+        if self.judge().kind(number) is not ObjectKind.LIVE:
             copies = tuple(CopiedRange(one.slice, one.off, one.length, one.pos) for one in row)
             self.send(client, e.Repack(number, 100, copies, tuple((self.files[one], 0) for one in named)))
 
@@ -105,12 +105,14 @@ class Garbage(RuleBasedStateMachine):
     def garbage_stays_garbage(self) -> None:
         now = self.judge()
         kinds = {number: now.kind(number) for number in range(1, self.given + 1)}
-        leaked = {number for number, kind in kinds.items() if kind is Kind.LEAKED}
+        leaked = {number for number, kind in kinds.items() if kind is ObjectKind.LEAKED}
         assert self.leaked <= leaked
         self.leaked = leaked
         rows = [reads.read_slices(self.world.txn, ino, 0, 1).chunks.get(0, []) for ino in self.files]
-        assert {number for number, kind in kinds.items() if kind is Kind.LIVE} == {one.slice for row in rows for one in row}
-        assert now.kind(self.given + 1) is Kind.UNKNOWN
+        assert {number for number, kind in kinds.items() if kind is ObjectKind.LIVE} == {
+            one.slice for row in rows for one in row
+        }
+        assert now.kind(self.given + 1) is ObjectKind.UNKNOWN
 
     def teardown(self) -> None:
         assert invariants.check(self.world.txn) == []

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keelfs.objects.layout import block_ranges, block_size, chunk_ranges, extent_ranges, object_key, object_keys
-from keelfs.objects.slices import CHUNK_BYTES, Extent
+from keelfs.objects.slices import CHUNK_BYTES, SliceExtent
 
 
 @given(st.integers(0, 5 * CHUNK_BYTES), st.integers(0, 3 * CHUNK_BYTES))
@@ -24,7 +24,7 @@ def test_chunk_ranges_cover_the_range(offset: int, size: int) -> None:
 def test_extent_ranges_cover_the_range(steps: list[tuple[int, int]], pos: int, length: int) -> None:
     extents, at = [], 0
     for number, (gap, size) in enumerate(steps):
-        extents.append(Extent(at + gap, size, number + 1, 7, 100, False))
+        extents.append(SliceExtent(at + gap, size, number + 1, 7, 100, False))
         at += gap + size
     owner = {e.pos + n: (e.slice, e.off + n) for e in extents for n in range(e.length)}
     seen = pos

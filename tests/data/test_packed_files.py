@@ -14,7 +14,7 @@ import pytest
 from local_slices import INO, LocalSlices
 
 from keelfs.admin.volume import pack_survey
-from keelfs.admin.volume.compaction import Compaction, Report, Start
+from keelfs.admin.volume.compaction import Compaction, CompactionReport, Start
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.block_source import PACKS_PREFETCHED
@@ -27,7 +27,7 @@ from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import ORIGIN_SHIFT, Origin, object_keys
-from keelfs.objects.slices import ChunkMap, Extent
+from keelfs.objects.slices import ChunkMap, SliceExtent
 from keelfs.protos import meta_pb2 as pb
 from tests.contracts.memory_store import MemoryStore
 from tests.fuseclient.local_meta import ROOT
@@ -81,7 +81,7 @@ class World:
 
         return b"".join(await asyncio.gather(*map(part, range(0, len(self.contents[ino]), SEGMENT_BYTES))))
 
-    async def compact(self, top: int = ROOT, *, dry_run: bool = False) -> Report:
+    async def compact(self, top: int = ROOT, *, dry_run: bool = False) -> CompactionReport:
         compaction = Compaction(self.path.compactor(), self.service, SETTINGS, dry_run=dry_run)
         return await compaction.run(self.meta, Start(VolumeUrl.parse("keel://host/vol"), top, b"/"), lambda report: None)
 
@@ -258,5 +258,5 @@ async def test_more_owners_than_one_operation_takes(world: World) -> None:
 @pytest.mark.parametrize("owned", [False, True])
 def test_packs_of_another_volume_are_not_copied(owned: bool) -> None:
     settings = dataclasses.replace(SETTINGS, origins={1: Origin(prefix="old", owned=owned, last=9, uuid="")})
-    known = ChunkMap((Extent(0, 10, 1 << ORIGIN_SHIFT | 5, 0, SIZE, False),), {})
+    known = ChunkMap((SliceExtent(0, 10, 1 << ORIGIN_SHIFT | 5, 0, SIZE, False),), {})
     assert bool(pack_survey.PackSurvey(settings).add(INO, 0, known)) == owned

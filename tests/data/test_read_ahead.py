@@ -13,11 +13,11 @@ from virtual_time import simulate
 from keelfs.base.clock import LoopClock
 from keelfs.base.tasks import result_of
 from keelfs.client.blocks.settings import MIB, DataSettings
-from keelfs.client.blocks.tier import Fetch, Found
+from keelfs.client.blocks.tier import BlockData, Fetch
 from keelfs.client.data import transfers
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.reader import Reader
-from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ChunkMap, SliceExtent
 
 SETTINGS = DataSettings("vol")
 LATENCY_S, BYTES_PER_S = 0.03, 80 * MIB  # of one request
@@ -31,7 +31,7 @@ class Maps:
     ino: int
 
     def get(self, chunk: int) -> ChunkMap:
-        return ChunkMap((Extent(0, CHUNK_BYTES, self.ino << 20 | chunk, 0, CHUNK_BYTES, False),), {})
+        return ChunkMap((SliceExtent(0, CHUNK_BYTES, self.ino << 20 | chunk, 0, CHUNK_BYTES, False),), {})
 
 
 class Mount:
@@ -45,7 +45,7 @@ class Mount:
             none: dict[str, Any] = dict.fromkeys(("cache", "group", "urls", "workers"))
             self.transfers = transfers.Transfers(None, SETTINGS, self.clock, print, **none)
 
-    async def read(self, fetch: Fetch) -> Found:
+    async def read(self, fetch: Fetch) -> BlockData:
         size = fetch.span.end - fetch.span.start
         async with self.turns:
             self.arriving_bytes += size
@@ -55,7 +55,7 @@ class Mount:
             self.arriving_bytes -= size
         self.fetched_bytes += size
         self.requests += 1
-        return Found(fetch.span.start, _BYTES[:size], is_from_store=True)
+        return BlockData(fetch.span.start, _BYTES[:size], is_from_store=True)
 
     def open(self, size: int) -> Reader:
         self.files += 1

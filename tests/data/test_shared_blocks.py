@@ -14,8 +14,8 @@ from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
 from keelfs.client.blocks.store_tier import StoreTier
-from keelfs.client.blocks.tier import Fetch, Found, Span
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.tier import BlockData, BlockSpan, Fetch
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data.block_source import BlockSource
 from keelfs.objects import block
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing
@@ -33,15 +33,15 @@ class Urls:
     is_used = True
 
     def __init__(self) -> None:
-        self.relayed: list[tuple[Place, int, int]] = []
+        self.relayed: list[tuple[FilePosition, int, int]] = []
 
-    async def for_reading(self, ref: BlockRef, place: Place) -> bool:
+    async def for_reading(self, ref: BlockRef, place: FilePosition) -> bool:
         await asyncio.sleep(0)
         if place.ino in (CHANGED, DENIED):
             raise ObjectMissing("key") if place.ino == CHANGED else ObjectDenied("no")
         return place.ino == WITH_URL
 
-    async def read(self, ref: BlockRef, place: Place, start: int, length: int) -> list[bytes]:
+    async def read(self, ref: BlockRef, place: FilePosition, start: int, length: int) -> list[bytes]:
         self.relayed.append((place, start, length))
         return [PAYLOAD[start : start + length]]
 
@@ -58,7 +58,7 @@ class Scene:
         """Ten bytes for each inode and start, at once."""
 
         async def one(ino: int, start: int) -> bytes:
-            return b"".join(await self.source.read(REF, start, 10, place=Place(ino, 0)))
+            return b"".join(await self.source.read(REF, start, 10, place=FilePosition(ino, 0)))
 
         return await pump(asyncio.gather(*(one(*it) for it in wanted), return_exceptions=True), self.threads)
 
@@ -71,9 +71,9 @@ async def test_a_reader_does_not_fail_with_the_file_whose_fetch_it_joined(first:
 
 async def test_the_server_is_asked_only_for_each_files_own_bytes() -> None:
     scene = Scene()
-    scene.source.prefetch(REF, Span(0, REF.size), Place(RELAYED, 500))
+    scene.source.prefetch(REF, BlockSpan(0, REF.size), FilePosition(RELAYED, 500))
     assert await scene.read((RELAYED, 20), (RELAYED + 10, 100)) == [PAYLOAD[20:30], PAYLOAD[100:110]]
-    assert scene.urls.relayed == [(Place(RELAYED, 0), 20, 10), (Place(RELAYED + 10, 0), 100, 10)]
+    assert scene.urls.relayed == [(FilePosition(RELAYED, 0), 20, 10), (FilePosition(RELAYED + 10, 0), 100, 10)]
     assert not scene.store.gets
 
 
@@ -82,10 +82,10 @@ async def test_a_random_read_shares_its_fetch_and_takes_no_other_reader_with_it(
     """It makes the fetch in its own task."""
     fetches, answered, ref = [], asyncio.Event(), BlockRef(7, 0, 4 << 20)
 
-    async def read(fetch: Fetch) -> Found:
+    async def read(fetch: Fetch) -> BlockData:
         fetches.append(fetch)
         await answered.wait()
-        return Found(0, memoryview(PAYLOAD))
+        return BlockData(0, memoryview(PAYLOAD))
 
     source = BlockSource(SimpleNamespace(read=read), SETTINGS, BlockMemory(1 << 20))
     first, second = (asyncio.create_task(source.read(ref, start, 10)) for start in (0, 100))

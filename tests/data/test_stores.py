@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import (
     ObjectDenied,
@@ -21,9 +21,11 @@ from keelfs.objects.stores import is_local, open_store
 
 
 def test_bucket_of_url() -> None:
-    assert Bucket.of("s3://b/a/c?endpoint=http://h:1&region=x&path_style=0") == Bucket("b", "a/c/", "http://h:1", "x", False)
-    assert Bucket.of("s3://b") == Bucket("b", "", None, None, False)
-    assert Bucket.of("s3://b/?endpoint=https://h").path_style
+    assert BucketUrl.of("s3://b/a/c?endpoint=http://h:1&region=x&path_style=0") == BucketUrl(
+        "b", "a/c/", "http://h:1", "x", False
+    )
+    assert BucketUrl.of("s3://b") == BucketUrl("b", "", None, None, False)
+    assert BucketUrl.of("s3://b/?endpoint=https://h").path_style
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames, object_key
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import open_volume
-from keelfs.objects.tiered_store import Tier, TieredStore
+from keelfs.objects.tiered_store import TieredStore, UnderlyingStore
 from keelfs.objects.volume_settings import VolumeSettings
 from tests.contracts.memory_store import MemoryStore
 from tests.waiting import wait_for
@@ -36,7 +36,7 @@ class Pair:
     def __init__(self) -> None:
         self.target, self.source = MemoryStore(), MemoryStore()
         self.now_s = 0.0
-        tiers = Tier("target:", lambda: self.target), Tier("source:", lambda: self.source)
+        tiers = UnderlyingStore("target:", lambda: self.target), UnderlyingStore("source:", lambda: self.source)
         self.both = TieredStore(*tiers, primary=tiers[1], block_of=NAMES.block, clock=lambda: self.now_s)
 
     def put(self, *stores: MemoryStore) -> None:
@@ -142,8 +142,8 @@ def test_a_mirrors_mount_writes_to_both_and_a_promoted_ones_leaves_the_old_store
     assert (pair.source.objects, pair.target.objects) == ({}, {"v/a": b"1"})  # the mirror may be behind, and need it
     pair.target.delete(["v/a"])
     pair.source.put("v/old", [b"0"])
-    own = Tier("own:", lambda: pair.target)
-    promoted = TieredStore(own, Tier("previous:", lambda: pair.source), primary=own, block_of=NAMES.block)
+    own = UnderlyingStore("own:", lambda: pair.target)
+    promoted = TieredStore(own, UnderlyingStore("previous:", lambda: pair.source), primary=own, block_of=NAMES.block)
     promoted.put("v/b", [b"2"])
     promoted.delete(["v/old"])
     assert (pair.source.objects, pair.target.objects) == ({"v/old": b"0"}, {"v/b": b"2"})

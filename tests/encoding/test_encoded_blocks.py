@@ -18,7 +18,7 @@ from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt, BlockId
 from keelfs.objects.codec import Codec
 from keelfs.objects.compression import Compression, decompress
-from keelfs.objects.copying import Outcome, copy_block
+from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.inventory import Inventory
 from tests.contracts.memory_store import MemoryStore
 
@@ -161,5 +161,5 @@ def test_objects_are_copied_and_counted_without_a_key(method: Compression, key: 
     source.put(name, [data])
     target.put(name, [data[:-7]])
     outcomes = [copy_block(source, target, name, id_of(TEXT)._replace(number=0), Pace(0)) for _ in range(2)]
-    assert (outcomes, target.get(name)) == ([Outcome.COPIED, Outcome.THERE], data)
+    assert (outcomes, target.get(name)) == ([CopyOutcome.COPIED, CopyOutcome.THERE], data)
     assert Inventory("v", 4 << 20, target.list("v/"), compressed=method is not Compression.NONE).has(7, len(TEXT))

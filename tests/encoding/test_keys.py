@@ -106,7 +106,7 @@ def test_an_empty_key_variable_does_not_mean_no_key(name: str, monkeypatch: pyte
 
 @pytest.mark.parametrize("reencrypt", [False, True])
 def test_only_compaction_advises_to_empty_the_trash(reencrypt: bool, capsys: pytest.CaptureFixture[str]) -> None:
-    report = compaction.Report()
+    report = compaction.CompactionReport()
     report.has_trash = True
     compact._show(report, dry_run=False, rewrites=reencrypt)  # noqa: SLF001
     assert ("trash" in "".join(capsys.readouterr())) != reencrypt

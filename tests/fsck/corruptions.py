@@ -14,7 +14,7 @@ from keelfs.core.codec import KeptAccount, Ledger
 from keelfs.core.data import extents
 from keelfs.core.inode import acl_store
 from keelfs.core.lock import locks
-from keelfs.core.model import Settings, Usage
+from keelfs.core.model import StateSettings, Usage
 from keelfs.core.tree import orphan_mark
 from tests.fsck.scene import ACL, Editor
 
@@ -273,7 +273,7 @@ def an_inline_slice_said_to_be_in_objects(edit: Editor) -> None:
 
 @corrupts(14)
 def a_volume_with_a_wrong_usage(edit: Editor) -> None:
-    edit.put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(1 << 40, 3), Settings(0, 0, 4096))))
+    edit.put(keys.ledger(1), codec.encode_ledger(Ledger(Usage(1 << 40, 3), StateSettings(0, 0, 4096))))
 
 
 @corrupts(15)

@@ -15,7 +15,7 @@ from keelfs.admin.fsck.findings import OBJECT_FAULTS, Findings
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.cli.commands import fsck as command
 from keelfs.cli.main import make_app
-from keelfs.config.target import Mount
+from keelfs.config.target import MountTableEntry
 from keelfs.core import keys
 from tests.fsck.scene import Editor, Scene, build
 
@@ -91,7 +91,7 @@ def test_whose_objects_are_checked(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """A path on a mount, with or without a slash, is that mount's volume."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mnt").mkdir()
-    monkeypatch.setattr(command, "mount_of", lambda path: Mount(path, "keel://h:1/mine"))
+    monkeypatch.setattr(command, "mount_of", lambda path: MountTableEntry(path, "keel://h:1/mine"))
     asked = {"mnt": "mine", f"{tmp_path}/mnt": "mine", "keel://h:1/other/sub": "other", "keel://h:1": "", "h:1": "", "": ""}
     assert {target: command.volume_of(target) for target in asked} == asked
 

@@ -202,7 +202,7 @@ def with_another_store(scene: Scene, *, promoted: bool) -> Path:
     if promoted:
         settings["far_store"] = f"file://{other}"
     else:
-        own = mirror.Store(settings["store"], 1, 1, only=(f"vol/{scene.ino['e']}",))
+        own = mirror.MirrorStoreRecord(settings["store"], 1, 1, only=(f"vol/{scene.ino['e']}",))
         editor.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 1, "id", "host:1", store=own)))
         settings["store"] = f"file://{other}"
     editor.put(keys.volume(1), codec.encode_volume(volume._replace(settings_json=json.dumps(settings))))

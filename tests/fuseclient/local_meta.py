@@ -28,7 +28,7 @@ from keelfs.client.session.session import FrameLimits, Session
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, reads
 from keelfs.core.model import Inode
-from keelfs.metaserver.access.caller import Caller
+from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Policy
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.leader.leader_state import LeaderState
@@ -133,7 +133,9 @@ class LocalMeta:
     def _attach(self) -> None:
         attach = self.session.attach("vol", b"", "test")
         attach.leases = self._leases
-        beginning = self.leader.streams.begin(pb.ClientFrame(attach=attach).SerializeToString(), Caller("", insecure=True))
+        beginning = self.leader.streams.begin(
+            pb.ClientFrame(attach=attach).SerializeToString(), RemoteCaller("", insecure=True)
+        )
         with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
             self._live, self._stream = _outcome(beginning)
         attached = pb.ServerFrame.FromString(self._stream.gather()[0]).attached

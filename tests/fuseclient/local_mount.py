@@ -11,7 +11,7 @@ from keelfs.base.workers import Workers
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.files.quota_reservation import QuotaReservation
-from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.operations import Caller
 from keelfs.client.session.slice_service import MetaSliceService
 from tests.contracts.memory_store import MemoryStore
@@ -39,7 +39,7 @@ def mount(
     reservation: QuotaReservation | None = None,
     **options: object,
 ) -> FileSystem:
-    return FileSystem(meta, data_path(meta, reservation), Options(**options), clock=clock, reservation=reservation)
+    return FileSystem(meta, data_path(meta, reservation), FileSystemOptions(**options), clock=clock, reservation=reservation)
 
 
 class Kernel:

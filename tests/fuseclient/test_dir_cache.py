@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from keelfs.client.attr import Attr, version_of, with_local_writes
 from keelfs.client.cache.attr_cache import AttrCache
 from keelfs.client.cache.dir_cache import DirCache
-from keelfs.client.cache.directory import END, Directory
+from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.name_filter import NameFilter
 from keelfs.client.cache.staleness import MARKS_MAX, Overtakes
 from keelfs.client.operations import DirItem
@@ -28,7 +28,7 @@ def attr(ino: int, version: int = 1, size: int = 0, mode: int = stat.S_IFREG | 0
 @given(st.lists(st.tuples(st.booleans(), st.integers(1, 200)), max_size=400), st.integers(1, 300), st.integers(1, 50))
 def test_a_listing_is_its_entries_in_cookie_order(steps: list[tuple[bool, int]], start: int, limit: int) -> None:
     """Entries are added and removed in any order of cookies; holes are closed now and then."""
-    directory = Directory(1)
+    directory = CachedDirectory(1)
     directory.made()
     truth: dict[int, bytes] = {}
     for add, cookie in steps:
@@ -46,7 +46,7 @@ def test_a_listing_is_its_entries_in_cookie_order(steps: list[tuple[bool, int]],
 
 
 def test_what_is_beyond_the_cursor_is_not_listed() -> None:
-    directory = Directory(1)
+    directory = CachedDirectory(1)
     for cookie in (3, 4, 9):
         directory.set(item(b"%d" % cookie, cookie))
     directory.page_done(4, eof=False)
@@ -60,7 +60,7 @@ def test_what_is_beyond_the_cursor_is_not_listed() -> None:
 
 
 def test_removing_many_costs_little_memory() -> None:
-    directory = Directory(1)
+    directory = CachedDirectory(1)
     directory.made()
     for cookie in range(3, 10_003):
         directory.set(item(b"%d" % cookie, cookie))
@@ -71,7 +71,7 @@ def test_removing_many_costs_little_memory() -> None:
 
 
 def test_doubts_that_a_listing_settles_and_those_it_does_not() -> None:
-    directory = Directory(1)
+    directory = CachedDirectory(1)
     directory.made()
     directory.doubt_name(b"before")
     assert not directory.exact

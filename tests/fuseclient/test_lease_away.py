@@ -17,7 +17,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.operations import LockRange
 from keelfs.core import reads
 from keelfs.core.data import slice_allocations
-from keelfs.core.model import Ino, Session
+from keelfs.core.model import Ino, SessionRecord
 from keelfs.metaserver.session import dormant
 from tests.waiting import until
 
@@ -89,5 +89,5 @@ def test_an_identity_with_many_dormant_sessions_pushes_out_only_its_own(monkeypa
     table = dormant.DormantSessions(lambda: 0.0)
     for number, (identity, root) in enumerate([("a", 1), ("b", 2), ("b", 3), ("b", 3), ("b", 3)], 1):
         assert not table.surplus()
-        table.add(Session(number, 1, Ino(root), b"", "", 0, 0, identity, dormant=1))
+        table.add(SessionRecord(number, 1, Ino(root), b"", "", 0, 0, identity, dormant=1))
     assert table.surplus() == 3

@@ -21,7 +21,7 @@ from test_filesystem_files import close, write
 from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError, Refusal
-from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.data.draft import Draft, DraftPiece
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_UID
 from keelfs.core import reads
@@ -556,8 +556,8 @@ async def test_a_draft_is_cut_moved_and_overwritten_like_a_file() -> None:
     async def read(off: int, length: int) -> bytes:
         return b"abcdefghij"[off : off + length]
 
-    draft = Draft(None, "why", 10, [Piece(0, 10, 0, read)])
-    draft.put(2, 4, [Piece(2, 4, 8, read)])
+    draft = Draft(None, "why", 10, [DraftPiece(0, 10, 0, read)])
+    draft.put(2, 4, [DraftPiece(2, 4, 8, read)])
     draft.put(5, 6)
     draft.shift(1, -1)
     draft.shift(6, 6)

@@ -25,7 +25,7 @@ from keelfs.metaserver.mirror.follower import Follower
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectStoreFull
-from keelfs.objects.slices import Extent
+from keelfs.objects.slices import SliceExtent
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
@@ -86,7 +86,7 @@ class Site:
         assert (await extent_of(holder, path)).inline
 
 
-async def extent_of(mount: Mount, path: str) -> Extent:
+async def extent_of(mount: Mount, path: str) -> SliceExtent:
     [extent] = (await MetaSliceService(mount.meta).read_with_owners(await mount.ino(path), 0)).extents
     return extent
 

@@ -15,7 +15,7 @@ from test_filesystem_names import answer
 
 from keelfs.client.attr import Attr
 from keelfs.client.cache import lookahead
-from keelfs.client.filesystem import FileSystem, Options
+from keelfs.client.filesystem import FileSystem, FileSystemOptions
 from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.metaserver.serving import listing_pages
@@ -98,7 +98,7 @@ async def test_a_listing_answers_the_first_lookup_in_a_new_directory(both: Scene
 
 
 async def test_without_prefetch_nothing_is_listed_ahead(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    both.one.fs = FileSystem(both.one.meta, both.one.fs.cache.data, Options(prefetch=False))
+    both.one.fs = FileSystem(both.one.meta, both.one.fs.cache.data, FileSystemOptions(prefetch=False))
     counts = count_requests(both.one, monkeypatch)
     await begin_reading(both.one, FILES)
     assert (counts["open"], counts["first_chunks"]) == (FILES, 0)

@@ -22,7 +22,7 @@ from keelfs.client.session.session import FrameLimits
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl
-from keelfs.objects.slices import ChunkMap, Extent, NewSlice
+from keelfs.objects.slices import ChunkMap, SliceExtent, SliceToCommit
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
@@ -558,7 +558,7 @@ async def test_a_refused_lease_is_the_error_of_those_who_wait(service: FakeMeta,
 
 
 async def test_slices_are_committed_in_order_and_in_bounded_requests(service: FakeMeta, client: MetaClient) -> None:
-    slices = [NewSlice(1, n, n + 1, 1, 0, 1, b"x") for n in range(1500)]
+    slices = [SliceToCommit(1, n, n + 1, 1, 0, 1, b"x") for n in range(1500)]
     got = await MetaSliceService(client).commit(3, slices, 99, kill_priv=True)
     assert got.ino == 2  # the second request's
     commits = [request.commit_slices for request in service.live.requests]
@@ -582,8 +582,8 @@ async def test_slices_are_read_by_chunk_with_their_inline_contents(service: Fake
     )
     got, chunks = await MetaSliceService(client).read(3, 0, 3)
     assert got.ino == 3
-    assert chunks[0] == ChunkMap((Extent(0, 4, 8, 0, 4, True),), {8: b"abcd"}, {})
-    assert chunks[2] == ChunkMap((Extent(10, 5, 9, 1, 6, False), Extent(20, 5, 9, 0, 6, False)), {}, {})
+    assert chunks[0] == ChunkMap((SliceExtent(0, 4, 8, 0, 4, True),), {8: b"abcd"}, {})
+    assert chunks[2] == ChunkMap((SliceExtent(10, 5, 9, 1, 6, False), SliceExtent(20, 5, 9, 0, 6, False)), {}, {})
     assert set(chunks) == {0, 2}
 
 

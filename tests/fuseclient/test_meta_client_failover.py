@@ -18,7 +18,7 @@ from fake_meta_service import FakeMeta, State, Stream, attr, mkdir, silent
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.redial import LOST_TICKS, PING_TICKS, STALL_TICKS, Doubt, Endpoints, Pulse, Round
+from keelfs.client.session.redial import LOST_TICKS, PING_TICKS, STALL_TICKS, DialRound, Doubt, Endpoints, Pulse
 from keelfs.client.session.timeouts import Timeouts
 from keelfs.client.volume_url import Address, VolumeUrl, parse_address
 from keelfs.protos import meta_pb2 as pb
@@ -383,7 +383,7 @@ async def test_a_session_that_is_over_is_over_wherever_it_is_said(nodes: list[Fa
 
 
 def test_a_round_asks_each_once_and_the_hinted_one_sooner() -> None:
-    turn = Round([A, B, C])
+    turn = DialRound([A, B, C])
     assert turn.next() == A
     turn.failed(A, C)
     assert turn.next() == C
@@ -398,7 +398,7 @@ def test_a_round_asks_each_once_and_the_hinted_one_sooner() -> None:
 
 
 def test_a_hint_at_one_that_is_being_asked_changes_nothing() -> None:
-    turn = Round([A, B])
+    turn = DialRound([A, B])
     turn.next()
     turn.next()
     turn.failed(B, A)

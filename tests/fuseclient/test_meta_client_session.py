@@ -16,7 +16,7 @@ from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.events import SessionEvents
 from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
-from keelfs.objects.slices import NewSlice
+from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 
 
@@ -396,13 +396,13 @@ async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_strea
 
 
 def test_the_places_of_a_slice_are_not_divided() -> None:
-    lone = [NewSlice(0, n, n + 1, 1, 0, 1, b"") for n in range(COMMIT_SLICES_MAX - 10)]
-    shared = [NewSlice(0, 5000 + n, 9999, 20, n, 1, b"") for n in range(20)]
+    lone = [SliceToCommit(0, n, n + 1, 1, 0, 1, b"") for n in range(COMMIT_SLICES_MAX - 10)]
+    shared = [SliceToCommit(0, 5000 + n, 9999, 20, n, 1, b"") for n in range(20)]
     assert list(_parts([*lone, *shared])) == [lone, shared]
     assert list(_parts([*lone, *shared[:10]])) == [[*lone, *shared[:10]]]
 
 
 def test_inline_bytes_of_a_request_are_bounded() -> None:
-    inline = [NewSlice(0, n * 4096, n + 1, 4096, 0, 4096, bytes(4096)) for n in range(20)]
+    inline = [SliceToCommit(0, n * 4096, n + 1, 4096, 0, 4096, bytes(4096)) for n in range(20)]
     assert [sum(len(one.data) for one in part) for part in _parts(inline)] == [COMMIT_BYTES_MAX, 4 * 4096]
     assert COMMIT_BYTES_MAX == 64 << 10

@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.client.session import meta_stream
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import TLS_ADVICE, Access, ClientTlsFiles
+from keelfs.client.session.tls import TLS_ADVICE, ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.protocol.client_stream import names_a_node
 from keelfs.protos import meta_pb2 as pb
@@ -52,8 +52,10 @@ def server_context(directory: Path, who: str = "n1", trust: Path | None = None) 
     return context
 
 
-def access(directory: Path, who: str = "c1") -> Access:
-    return Access(ClientTlsFiles(directory / "ca.crt", directory / f"{who}.crt", directory / f"{who}.key").context())
+def access(directory: Path, who: str = "c1") -> ConnectionSecurity:
+    return ConnectionSecurity(
+        ClientTlsFiles(directory / "ca.crt", directory / f"{who}.crt", directory / f"{who}.key").context()
+    )
 
 
 @asynccontextmanager
@@ -66,7 +68,7 @@ async def node(context: ssl.SSLContext | None) -> AsyncIterator[VolumeUrl]:
         await service.stop()
 
 
-async def refusal(url: VolumeUrl, how: Access) -> ClientError:
+async def refusal(url: VolumeUrl, how: ConnectionSecurity) -> ClientError:
     with pytest.raises(ClientError) as refused:
         await MetaClient.connect(url, "test", access=how, timeouts=QUICK)
     assert "\n" not in str(refused.value)
@@ -93,7 +95,7 @@ async def test_a_client_of_another_cluster(certificates: Path) -> None:
     ours, theirs = certificates / "ours", certificates / "theirs"
     files = ClientTlsFiles(ours / "ca.crt", theirs / "c1.crt", theirs / "c1.key")
     async with node(server_context(ours)) as url:
-        error = await refusal(url, Access(files.context()))
+        error = await refusal(url, ConnectionSecurity(files.context()))
     assert error.exit_code == 12
     assert "--tls-cert" in str(error)
 
@@ -101,7 +103,7 @@ async def test_a_client_of_another_cluster(certificates: Path) -> None:
 async def test_a_client_without_a_certificate(certificates: Path) -> None:
     ours = certificates / "ours"
     async with node(server_context(ours)) as url:
-        error = await refusal(url, Access(ClientTlsFiles(ours / "ca.crt").context()))
+        error = await refusal(url, ConnectionSecurity(ClientTlsFiles(ours / "ca.crt").context()))
     assert error.exit_code == 12
     assert "--tls-cert" in str(error)
 
@@ -140,7 +142,7 @@ async def test_tls_to_a_port_in_plain_text(certificates: Path) -> None:
 
 async def test_plain_text_to_a_port_with_tls(certificates: Path) -> None:
     async with node(server_context(certificates / "ours")) as url:
-        error = await refusal(url, Access())
+        error = await refusal(url, ConnectionSecurity())
     assert error.exit_code == 11
     assert "TLS" in str(error)
 
@@ -164,7 +166,7 @@ async def test_a_server_that_ends_plain_text_without_an_answer(linger_s: int | N
     server = await asyncio.get_running_loop().create_server(Server, "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
-        error = await refusal(VolumeUrl.parse(f"keel://127.0.0.1:{port}/data"), Access())
+        error = await refusal(VolumeUrl.parse(f"keel://127.0.0.1:{port}/data"), ConnectionSecurity())
     assert error.exit_code == 11
     assert TLS_ADVICE in str(error)
 

@@ -17,13 +17,13 @@ from local_mount import USER, mount
 from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
-from keelfs.client.files.quota_reservation import IDLE_S, UNIT, Cover, Pool, QuotaReservation, units
+from keelfs.client.files.quota_reservation import IDLE_S, UNIT, FileReservation, Pool, QuotaReservation, units
 from keelfs.client.session.attachment import Attachment
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core.entry import QUOTA_DIRECTORY, SetQuota
 from keelfs.core.errors import FsError as Refused
 from keelfs.core.model import Limits
-from keelfs.objects.slices import NewSlice
+from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
 
@@ -208,7 +208,7 @@ async def test_a_commit_without_an_answer_counts_once_after_a_reconnect(is_appli
     meta, file = mounted.meta, await mounted.open(b"f")
     await mounted.write(file, 0, 5 * UNIT)
     service = MetaSliceService(meta, mounted.reservation)
-    part = NewSlice(0, 0, await service.new_slice_id(), 3 * UNIT, 0, 3 * UNIT, b"")
+    part = SliceToCommit(0, 0, await service.new_slice_id(), 3 * UNIT, 0, 3 * UNIT, b"")
     meta.holding, meta.failures = True, {} if is_applied else {"commit_slices": errno.EIO}
     commit = asyncio.create_task(service.commit(file[0], [part], 0, False))
     await asyncio.sleep(0)
@@ -293,7 +293,7 @@ def test_a_cover_is_what_the_file_will_be_charged(steps: list[tuple[str, int]]) 
     reservation = QuotaReservation(SimpleNamespace(attachment=Attachment(limited=True)))
     pool = Pool(1)
     pool.idle = 1 << 40
-    cover = reservation._covers[5] = Cover(pool, 0)
+    cover = reservation._covers[5] = FileReservation(pool, 0)
     stored = dirty = 0
     for step, size in steps:
         if step == "write":
@@ -317,7 +317,7 @@ async def test_a_commit_takes_its_reservation_along_and_brings_it_back_when_refu
     service = MetaSliceService(mounted.meta, mounted.reservation)
 
     async def commit() -> pb.CommitSlices:
-        await service.commit(file[0], [NewSlice(0, 0, await service.new_slice_id(), 2 * UNIT, 0, 2 * UNIT, b"")], 0, False)
+        await service.commit(file[0], [SliceToCommit(0, 0, await service.new_slice_id(), 2 * UNIT, 0, 2 * UNIT, b"")], 0, False)
         return mounted.meta.asked("commit_slices")[-1]
 
     mounted.meta.failures["commit_slices"] = errno.EDQUOT

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.mounting.time_profile import Usage, usage_of
+from keelfs.admin.mounting.time_profile import TimeUsage, usage_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.cache.dir_cache import DirCache
 from keelfs.client.data.data_path import StoreDataPath
@@ -27,9 +27,9 @@ from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.statistics import endpoint, operation_log
 from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, SLOW_S, RequestMeter
-from keelfs.client.statistics.operation_log import Batch, Filter, Operation, OperationLog
-from keelfs.client.statistics.paths import Paths
-from keelfs.client.statistics.processes import Process, Processes, read_process
+from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch, OperationLog
+from keelfs.client.statistics.paths import InodePaths
+from keelfs.client.statistics.processes import Process, ProcessCache, read_process
 from keelfs.client.statistics.reports import Reporter, Statistics
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.kernel.loop import request_name
@@ -189,7 +189,7 @@ def test_a_process_is_read_rarely_but_its_exec_is_noticed_and_its_name_outlives_
         reads.append(thread)
         return Process(thread, names.pop(0)) if names else None
 
-    processes = Processes(read)
+    processes = ProcessCache(read)
     assert [processes.of(7, at_ms / 1000).name for at_ms in range(10_000)] == ["sh", *["cp"] * 9999]
     assert len(reads) < 10
 
@@ -207,7 +207,7 @@ async def test_paths_outlast_removals_and_a_lost_connection() -> None:
     dirs.clear({3})
     dirs.set(6, DirItem(b"a", 7, DIRECTORY, 0, None))
     dirs.set(7, DirItem(b"b", 6, DIRECTORY, 0, None))
-    paths = Paths(Path("/mnt"), ROOT, dirs)
+    paths = InodePaths(Path("/mnt"), ROOT, dirs)
     await paths.search(range(1, 8))
     assert [paths.of(ino) for ino in range(1, 6)] == ["/mnt", "/mnt/d", "/mnt/d/open", "/mnt/d/gone", "[inode 5]"]
     assert paths.of(5, b"\xff") == "[inode 5]/\udcff"
@@ -219,7 +219,7 @@ async def test_a_name_that_is_in_doubt_still_gives_its_path() -> None:
     dirs = DirCache()
     dirs.set(ROOT, DirItem(b"d", 2, DIRECTORY, 0, None))
     dirs.doubt(ROOT, b"d")
-    paths = Paths(Path("/mnt"), ROOT, dirs)
+    paths = InodePaths(Path("/mnt"), ROOT, dirs)
     await paths.search([2])
     assert paths.of(2) == "/mnt/d"
 
@@ -229,7 +229,7 @@ async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
     for number in reversed(range(SAMPLES_MAX + 10_000)):
         answer(meter, "open", 0.01, ended_s=now_s - number / 100)
 
-    async def send(batch: Batch) -> None:
+    async def send(batch: OperationBatch) -> None:
         batches.append(batch)
 
     await OperationLog(statistics_of(meter), Filter(operations=["flush"]), send).recent(3600)
@@ -238,11 +238,11 @@ async def test_a_profile_says_how_little_a_full_ring_covers() -> None:
 
 
 def test_only_the_time_within_the_span_counts() -> None:
-    hanging = Operation(0, "fsync", "waiting", 40.0, 10.0, 30.0, 1, "db", 0, "/mnt/f", "", 0)
-    fast = Operation(35 * 10**9, "lookup", "ok", 0.001, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0, 1000)
-    lock = Operation(35 * 10**9, "setlkw", "ok", 2.0, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0)
+    hanging = LoggedOperation(0, "fsync", "waiting", 40.0, 10.0, 30.0, 1, "db", 0, "/mnt/f", "", 0)
+    fast = LoggedOperation(35 * 10**9, "lookup", "ok", 0.001, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0, 1000)
+    lock = LoggedOperation(35 * 10**9, "setlkw", "ok", 2.0, 0.0, 0.0, 1, "db", 0, "/mnt/f", "", 0)
     usage = usage_of([hanging, fast, lock], 30 * 10**9)
-    assert usage == Usage(1002, 3, 1, 13.0, 2.5, 7.5, 2.0, 1.0, round(43 / 1002, 7), 40.0)
+    assert usage == TimeUsage(1002, 3, 1, 13.0, 2.5, 7.5, 2.0, 1.0, round(43 / 1002, 7), 40.0)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ async def test_filters(wanted: Filter, selected: list[str]) -> None:
         meter.begin(name, (meter.lanes[name].waiting, now_s - duration_s, ROOT, request, uid, pid))
         meter.end(name, now_s, None, code)
 
-    async def send(batch: Batch) -> None:
+    async def send(batch: OperationBatch) -> None:
         found.extend(one.operation for one in batch.operations)
 
     await OperationLog(statistics_of(meter), wanted, send).recent(600)
@@ -334,7 +334,7 @@ async def test_a_stalled_reader_costs_nothing_and_learns_what_it_has_missed(
         work_until(lambda: True)
         shown = missed = 0
         while shown + missed < meter.settle():
-            batch = Batch(*json.loads(await reader.readline()))
+            batch = OperationBatch(*json.loads(await reader.readline()))
             shown, missed = shown + len(batch.operations), missed + batch.missed
         assert (shown + missed, missed >= 100, meter.record_from_s) == (meter.settle(), True, 0)
         writer.close()
@@ -345,7 +345,7 @@ async def test_a_hanging_request_is_shown_once_and_again_when_it_ends(monkeypatc
     monkeypatch.setattr(operation_log, "PAUSE_S", 0.001)
     meter, results = make_meter(), []
 
-    async def send(batch: Batch) -> None:
+    async def send(batch: OperationBatch) -> None:
         results.extend(one.result for one in batch.operations)
 
     meter.begin("key", (meter.lanes["fsync"].waiting, time.monotonic() - 5, ROOT, None, 0, 0))

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from keelfs.admin.mounting.unmounting import Status
+from keelfs.admin.mounting.unmounting import StoringReport
 from keelfs.client.junctions.volumes import AttachedVolumes, TreeLog
 from keelfs.fuseclient import storing_status
 
@@ -36,7 +36,7 @@ async def test_all_is_stored_only_when_the_servers_have_every_change(
     async with status.serving(home / "socket"):
         reader, writer = await asyncio.open_unix_connection(home / "socket")
         assert json.loads(await reader.readline())["bytes"] == 7
-        assert not Status(**json.loads(await reader.readline())).stored
+        assert not StoringReport(**json.loads(await reader.readline())).stored
         slow.files.cache.data.unsaved = lambda: (0, 0)
         settled.set_result(None)
         last = json.loads((await reader.read()).splitlines()[-1])

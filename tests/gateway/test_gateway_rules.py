@@ -25,8 +25,8 @@ from keelfs.gateway.keys import read_keys
 from keelfs.gateway.s3 import listing, uploads
 from keelfs.gateway.s3.body import Body
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.request import Request, parsed
-from keelfs.gateway.s3.signature import SignatureFields, Signer, signature_of
+from keelfs.gateway.s3.request import S3Request, parsed
+from keelfs.gateway.s3.signature import SignatureChecker, SignatureFields, signature_of
 from tests.gateway.site import SECRET
 from tests.waiting import let_pass_async, until
 
@@ -67,8 +67,8 @@ def test_a_signature_is_valid_for_a_limited_time() -> None:
     query = {f"X-Amz-{name}": value for name, value in (fields | {"Algorithm": "AWS4-HMAC-SHA256", "Date": DATE}).items()}
     signed_s = calendar.timegm((2013, 5, 24, 0, 0, 0))
     for request, last_s in (
-        (Request("GET", b"/", {}, header), 900),
-        (Request("GET", b"/", query | {"X-Amz-Expires": "60"}, {}), 60),
+        (S3Request("GET", b"/", {}, header), 900),
+        (S3Request("GET", b"/", query | {"X-Amz-Expires": "60"}, {}), 60),
     ):
         assert signature_of(request, signed_s + last_s).key == "key"
         for later_s in (last_s + 1, -901):
@@ -77,11 +77,11 @@ def test_a_signature_is_valid_for_a_limited_time() -> None:
 
 
 def test_a_header_cannot_be_signed_twice() -> None:
-    fields, request = SignatureFields("key", SCOPE, DATE, "a;host", "0", ""), Request("GET", b"/", {}, {"a": "long"})
+    fields, request = SignatureFields("key", SCOPE, DATE, "a;host", "0", ""), S3Request("GET", b"/", {}, {"a": "long"})
     with pytest.raises(S3Error, match="signature is wrong"):
-        Signer(fields, SECRET).require_request(request)
+        SignatureChecker(fields, SECRET).require_request(request)
     with pytest.raises(S3Error, match="each header once"):
-        Signer(replace(fields, signed_headers="a;a;host"), SECRET).require_request(request)
+        SignatureChecker(replace(fields, signed_headers="a;a;host"), SECRET).require_request(request)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ async def test_a_key_with_many_parts_does_not_break_the_listing(monkeypatch: pyt
     bucket.directory_record.side_effect = lambda _, is_empty: Mock() if is_empty else None
     bucket.tree.names.side_effect = range(513)
     bucket.tree.first.side_effect = lambda _, depth, start: subdirectory if depth < 512 and start <= b"a/" else None
-    page = listing.Page(bucket, b"", b"", b"", 10)
+    page = listing.KeyPage(bucket, b"", b"", b"", 10)
     await page.fill()
     assert [one.key for one in page.objects] == [b"a/" * 512]
 
@@ -131,7 +131,9 @@ async def decoded(payload: str, wire: str, headers: dict[str, str], seed: str = 
     async def receive() -> Any:
         return {"body": pieces.pop(0), "more_body": bool(pieces)}
 
-    signer = Signer(SignatureFields("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY")
+    signer = SignatureChecker(
+        SignatureFields("key", SCOPE, DATE, "", seed, payload), "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"
+    )
     return await Body(headers, receive, payload, signer).whole(1 << 20)
 
 
@@ -214,14 +216,14 @@ def test_uploads_are_bounded_and_expire(monkeypatch: pytest.MonkeyPatch) -> None
     table, files = uploads.Uploads(), [Mock(), Mock(), Mock()]
     idle, used = table.begin(b"b", b"k", {}, 1e9, 0), table.begin(b"b", b"k", {}, 1e9, 0)
     for file in files[:2]:
-        table.add(idle, 1, uploads.Part(file, "", {}))
+        table.add(idle, 1, uploads.UploadPart(file, "", {}))
     with pytest.raises(S3Error, match="unfinished"):
         table.begin(b"b", b"k", {}, 1e9, 0)
     with pytest.raises(S3Error, match="parts"):
-        table.add(used, 1, uploads.Part(files[2], "", {}))
+        table.add(used, 1, uploads.UploadPart(files[2], "", {}))
     table.get(used.id, b"b", b"k", 10)
     table.expire(uploads.IDLE_S + 1)
-    table.add(used, 1, uploads.Part(files[2], "", {}))
+    table.add(used, 1, uploads.UploadPart(files[2], "", {}))
     assert (table.of_bucket(b"b"), [file.close.call_count for file in files]) == ([used], [1, 1, 0])
 
 

@@ -17,7 +17,7 @@ from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import ClientError
 from keelfs.gateway import access_log
 from keelfs.gateway.access_log import AccessLog, line_of
-from keelfs.gateway.traffic import Exchange, Notes
+from keelfs.gateway.traffic import Exchange, RequestNotes
 from tests.activity.scraping import documented, scrape_at
 from tests.gateway.site import SECRET, Gateway, Keys, login, refused
 from tests.waiting import DEADLINE_S, wait_for
@@ -28,7 +28,7 @@ def lines(path: Path) -> list[dict[str, Any]]:
 
 
 def exchange(path: bytes = b"/a") -> Exchange:
-    return Exchange({"raw_path": path, "method": "GET"}, Notes())
+    return Exchange({"raw_path": path, "method": "GET"}, RequestNotes())
 
 
 @pytest.mark.fuse

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from keelfs.gateway.record import Record
+from keelfs.gateway.record import ObjectRecord
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.tree import Tree
 from keelfs.gateway.webdav.changes import always
@@ -30,6 +30,6 @@ async def test_a_directorys_key_outlasts_a_key_below_it_that_is_put_or_deleted_m
         monkeypatch.setattr(one.tree, after, step_and_put)
         for key in (b"put/below", b"implicit/below"):
             with await one.unnamed(key) as file:
-                await one.publish(file, key, Record("etag"), always)
+                await one.publish(file, key, ObjectRecord("etag"), always)
             await one.delete(key, always)
         assert [*await other.tree.members(await other.directory(), 2)] == [b"put"]

@@ -16,13 +16,13 @@ from keelfs.client.blocks.block_cache import UNVERIFIED
 from keelfs.client.blocks.cache_settings import CacheSettings
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.cache_member import CacheConfig, join
-from keelfs.client.group.answers import Answers
+from keelfs.client.group.answers import Responder
 from keelfs.client.group.cache_group import CacheGroup
-from keelfs.client.group.channel import Channel
-from keelfs.client.group.placement import Member
-from keelfs.client.group.protocol import Request
+from keelfs.client.group.channel import MemberChannel
+from keelfs.client.group.placement import CacheMember
+from keelfs.client.group.protocol import BlockRequest
 from keelfs.client.group.settings import GroupSettings
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames
@@ -70,7 +70,7 @@ class Scene:
         if identity:
             self.site.client(identity)
         url = VolumeUrl.parse(f"keel://{at or self.served.listen}/vol/{path}")
-        access = Access(files.context() if identity else None)
+        access = ConnectionSecurity(files.context() if identity else None)
         member = await join(
             CacheConfig(
                 url,
@@ -152,20 +152,22 @@ class Scene:
         await until(lambda: not any(owner.loading(ref) for owner in owners for ref in self.payloads))
 
 
-def intercept(member: CacheGroup, answer: Callable[[Channel, Request], Awaitable[object]] | None = None) -> list[Request]:
+def intercept(
+    member: CacheGroup, answer: Callable[[MemberChannel, BlockRequest], Awaitable[object]] | None = None
+) -> list[BlockRequest]:
     """The requests that the member gets from now on. `answer` comes first; if it returns something true, that is all."""
     requests = []
 
-    async def recording(channel: Channel, key: bytes, request: Request) -> None:
+    async def recording(channel: MemberChannel, key: bytes, request: BlockRequest) -> None:
         requests.append(request)
         if answer is None or not await answer(channel, request):
-            await Answers.answer(member.answers, channel, key, request)
+            await Responder.answer(member.answers, channel, key, request)
 
     member.answers.answer = recording
     return requests
 
 
-def entry_of(member: CacheGroup) -> Member:
+def entry_of(member: CacheGroup) -> CacheMember:
     return member.membership.members[member.membership.key]
 
 

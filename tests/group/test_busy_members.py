@@ -18,11 +18,11 @@ from keelfs.base.workers import in_worker
 from keelfs.client.blocks.block_cache import UNVERIFIED, CacheDisk
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data.transfers import Transfers
-from keelfs.client.group.channel import Channel
-from keelfs.client.group.memory import Share
-from keelfs.client.group.protocol import NO, Op, Request, data_frame
+from keelfs.client.group.channel import MemberChannel
+from keelfs.client.group.memory import MemoryShare
+from keelfs.client.group.protocol import NO, BlockRequest, MemberOp, data_frame
 from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
 from keelfs.objects.compression import Compression
@@ -31,8 +31,8 @@ from keelfs.objects.object_store import ObjectStoreError
 from tests.group.group_scene import BLOCK, Scene, entry_of, forever, intercept
 from tests.waiting import let_pass_async, until
 
-PLACE = Place(1, 0)
-PING = Request(Op.PING, BlockRef(0, 0, 0))
+PLACE = FilePosition(1, 0)
+PING = BlockRequest(MemberOp.PING, BlockRef(0, 0, 0))
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ async def test_the_loop_moves_no_large_block_and_touches_no_disk(scene: Scene, m
     for name in ("read", "put", "holds", "open", "drop", "remove"):
         watch(CacheDisk, name)
     for name in ("_sent", "_received", "_received_into"):
-        watch(Channel, name)
+        watch(MemberChannel, name)
     for number, member in enumerate((owner, other), 1):
         ref, written = scene.stored(), BlockRef(number, 0, BLOCK)
         await member.offer(written, [scene.held(written, scene.written(written, bytes(BLOCK)))])
@@ -178,7 +178,7 @@ async def test_a_member_that_reads_no_answers_takes_limited_memory_and_delays_no
         await forever()
 
     channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
-    frozen = asyncio.gather(*(owner.answers.answer(channel, b"frozen", Request(Op.DIRECT, ref)) for _ in range(50)))
+    frozen = asyncio.gather(*(owner.answers.answer(channel, b"frozen", BlockRequest(MemberOp.DIRECT, ref)) for _ in range(50)))
     await until(lambda: len(stuck) == 5)
     assert await scene.reads(reader, ref)
     assert await reader.read(ref, None, 0, 1)
@@ -203,7 +203,7 @@ async def test_answers_that_wait_for_their_turn_keep_few_fetched_blocks(scene: S
     monkeypatch.setattr("keelfs.client.group.relay.LINGER_S", 0)
     owner.answers._overdraft.blocks_max = 2  # noqa: SLF001
     with owner.memory.sending.reserve(1 << 40):
-        asked = [(Request(Op.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
+        asked = [(BlockRequest(MemberOp.FRESH, ref), Transfer(2 * BLOCK)) for ref in refs]
         answers = asyncio.gather(*(reader.peers.ask(entry_of(owner), *one) for one in asked))
         await until(lambda: all(map(scene.files, refs)))
         await until(lambda: sum(one() is not None for one in fetched) == 2)
@@ -224,7 +224,7 @@ async def test_a_member_that_reads_no_relayed_blocks_keeps_few_of_them_alive(sce
         relay.receiving.begin(ref, transfer := Transfer(BLOCK))
         transfer.take(memoryview(bytes(BLOCK)))
     channel: Any = SimpleNamespace(send=unread, until_s=float("inf"))
-    frozen = asyncio.gather(*(relay.answers.answer(channel, b"frozen", Request(Op.RELAY, ref)) for ref in refs * 2))
+    frozen = asyncio.gather(*(relay.answers.answer(channel, b"frozen", BlockRequest(MemberOp.RELAY, ref)) for ref in refs * 2))
     await until(lambda: len(sent) == 8)
     assert [frame == NO for frame in sent] == [False, False, True, True] * 2
     frozen.cancel()
@@ -295,10 +295,10 @@ async def test_a_reader_that_is_cancelled_midway_leaves_no_connection_and_no_mem
     """A thread is receiving for it, so its socket must stay open until that has returned."""
     monkeypatch.setattr("keelfs.client.group.channel._STEP_S", 60)
     owner, reader = await scene.group(1, 0)
-    steps, advance, was_closed = [], Channel._advance, asyncio.Event()  # noqa: SLF001
-    monkeypatch.setattr(Channel, "_advance", lambda channel, *given: (steps.append(channel), advance(channel, *given))[1])
+    steps, advance, was_closed = [], MemberChannel._advance, asyncio.Event()  # noqa: SLF001
+    monkeypatch.setattr(MemberChannel, "_advance", lambda channel, *given: (steps.append(channel), advance(channel, *given))[1])
 
-    async def announces(channel: Channel, _: Request) -> None:
+    async def announces(channel: MemberChannel, _: BlockRequest) -> None:
         await channel.send(data_frame(BLOCK, BLOCK))
         try:
             await channel.read(1)
@@ -332,7 +332,7 @@ async def test_a_member_and_its_data_path_share_their_limits(scene: Scene, monke
 
 
 async def test_a_share_grants_reservations_in_their_order_and_loses_nothing() -> None:
-    share = Share(10, BlockMemory(100))
+    share = MemoryShare(10, BlockMemory(100))
     reservations = [share.reserve(size) for size in (30, 6, 6, 6)]
     granted = [one.__enter__() for one in reservations]
     assert [one.done() for one in granted] == [True, False, False, False]  # one buffer may have any size

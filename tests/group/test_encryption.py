@@ -15,11 +15,11 @@ from keelfs.cli.mount_helper import translate
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group.cache_group import CacheGroup
 from keelfs.client.group.handshake import MAGICS
-from keelfs.client.group.placement import Member, Placement
-from keelfs.client.group.protocol import Op, Request
-from keelfs.client.group.records import Records
+from keelfs.client.group.placement import BlockPlacement, CacheMember
+from keelfs.client.group.protocol import BlockRequest, MemberOp
+from keelfs.client.group.records import RecordCipher
 from keelfs.client.group.relay import Transfer
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from tests.group.group_scene import BLOCK, Scene, entry_of, impatient, intercept
 from tests.logs import capture_logs
 from tests.waiting import until
@@ -28,7 +28,7 @@ from tests.waiting import until
 Change = Callable[[int, bytes], bytes]
 
 HELLO_BYTES, PROOF_BYTES = 72, 32  # the owner's part of the handshake is as long as the hello
-PING = Request(Op.PING, BlockRef(0, 0, 0))
+PING = BlockRequest(MemberOp.PING, BlockRef(0, 0, 0))
 
 
 def unchanged(at: int, data: bytes) -> bytes:
@@ -43,7 +43,9 @@ def flipping(offset: int, bits: int = 1) -> Change:
 
 
 @contextlib.asynccontextmanager
-async def proxy(owner: CacheGroup, up: Change = unchanged, down: Change = unchanged) -> AsyncIterator[tuple[Member, bytearray]]:
+async def proxy(
+    owner: CacheGroup, up: Change = unchanged, down: Change = unchanged
+) -> AsyncIterator[tuple[CacheMember, bytearray]]:
     """The owner at another port, and all bytes that pass it. `up` is the direction to the owner."""
     entry, seen, pumps = entry_of(owner), bytearray(), []
 
@@ -71,12 +73,15 @@ async def test_a_sniffer_sees_neither_data_nor_requests_unless_encryption_is_off
     owner, reader = await scene.group(1, 0, is_encrypted=is_encrypted)
     whole, ranged, written = scene.stored(), scene.stored(), BlockRef(7, 0, BLOCK)
     async with proxy(owner) as (entry, seen):
-        reader.membership.placement = Placement([entry])
+        reader.membership.placement = BlockPlacement([entry])
         assert await scene.reads(reader, whole)
         assert await reader.read(ranged, None, 0, 1)
         body = scene.held(written, scene.written(written, b"a written block " * (BLOCK // 16)))
-        assert await reader.peers.ask(entry, Request(Op.PUT, written), body=[body])
-    secrets = [*(scene.payloads[ref][100:132] for ref in (whole, ranged, written)), Request(Op.FETCH, whole).encode()]
+        assert await reader.peers.ask(entry, BlockRequest(MemberOp.PUT, written), body=[body])
+    secrets = [
+        *(scene.payloads[ref][100:132] for ref in (whole, ranged, written)),
+        BlockRequest(MemberOp.FETCH, whole).encode(),
+    ]
     assert [secret in seen for secret in secrets] == [not is_encrypted] * 4
 
 
@@ -84,9 +89,9 @@ async def test_no_changed_answer_is_accepted_and_no_changed_request_is_served(sc
     """It asks below the digests, which would find changed data too."""
     owner, reader = await scene.group(1, 0)
     ref, asked = scene.stored(), intercept(owner)
-    whole, ranged = Request(Op.DIRECT, ref), Request(Op.DIRECT, ref, None, 0, 1)
+    whole, ranged = BlockRequest(MemberOp.DIRECT, ref), BlockRequest(MemberOp.DIRECT, ref, None, 0, 1)
 
-    async def is_answered(request: Request, **changes: Change) -> bool:
+    async def is_answered(request: BlockRequest, **changes: Change) -> bool:
         async with proxy(owner, **changes) as (entry, _):
             answer = await reader.peers.ask(entry, request, Transfer(request.answer_bytes_max))
         if not answer:
@@ -139,7 +144,7 @@ async def test_a_member_with_another_protocol_costs_no_timeout_and_one_line_in_t
         target.close()
 
     with contextlib.closing(await asyncio.start_server(hang_up, "127.0.0.1", 0)) as old, capture_logs() as lines:
-        reader.membership.placement = Placement([entry_of(owner)._replace(port=old.sockets[0].getsockname()[1])])
+        reader.membership.placement = BlockPlacement([entry_of(owner)._replace(port=old.sockets[0].getsockname()[1])])
         assert [await scene.reads(reader, scene.stored(100)) for _ in range(3)] == [False] * 3
     assert len(lines) == 1
 
@@ -150,15 +155,15 @@ async def test_a_member_with_another_protocol_costs_no_timeout_and_one_line_in_t
 
 
 def test_records_change_their_key_before_it_wears_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    with_one_key = Records(b"secret", b"up")
+    with_one_key = RecordCipher(b"secret", b"up")
     expected = [with_one_key.encrypt(b"data") for _ in range(7)]
     monkeypatch.setattr("keelfs.client.group.records._RECORDS_PER_KEY", 3)
-    sending, receiving = Records(b"secret", b"up"), Records(b"secret", b"up")
+    sending, receiving = RecordCipher(b"secret", b"up"), RecordCipher(b"secret", b"up")
     records = [sending.encrypt(b"data") for _ in range(7)]
     assert [record in expected for record in records] == [True] * 3 + [False] * 4
     assert len(set(records)) == 7
     assert [receiving.decrypt(memoryview(record)) for record in records] == [b"data"] * 7
-    assert Records(b"secret", b"down").decrypt(memoryview(records[0])) is None
+    assert RecordCipher(b"secret", b"down").decrypt(memoryview(records[0])) is None
 
 
 def test_every_kind_of_client_encrypts_unless_it_is_told_not_to(tmp_path: Path) -> None:
@@ -171,4 +176,4 @@ def test_every_kind_of_client_encrypts_unless_it_is_told_not_to(tmp_path: Path) 
     ]
     assert [group.is_encrypted for group in groups] == [True, True, False, False]
     assert translate("no_group_encryption").arguments == ["--no-group-encryption"]
-    assert Options.parse(["no_group_encryption"]).arguments() == ["--no-group-encryption"]
+    assert CsiMountOptions.parse(["no_group_encryption"]).arguments() == ["--no-group-encryption"]

@@ -15,17 +15,17 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.group import handshake, protocol
 from keelfs.client.group.cache_group import CacheGroup
-from keelfs.client.group.channel import Channel, MemberFailed, MemberSilent
+from keelfs.client.group.channel import MemberChannel, MemberFailed, MemberSilent
 from keelfs.client.group.protocol import (
     FRAME,
     WAIT,
     YES,
-    Kind,
-    Op,
-    Request,
+    BlockRequest,
+    FrameKind,
+    MemberOp,
     data_frame,
     getter,
     parts_for,
@@ -45,11 +45,11 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(data)
 
 
-def connected(member: CacheGroup) -> Channel:
-    return Channel.connect(entry_of(member).host, entry_of(member).port, Workers("unused", 1), 60)
+def connected(member: CacheGroup) -> MemberChannel:
+    return MemberChannel.connect(entry_of(member).host, entry_of(member).port, Workers("unused", 1), 60)
 
 
-async def is_closed(channel: Channel) -> bool:
+async def is_closed(channel: MemberChannel) -> bool:
     """Whether the other side closes the connection without sending anything more."""
     try:
         await channel.read(1)
@@ -103,7 +103,7 @@ async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_s
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keelfs.client.group.holdings._FULL_S", 600)
-    monkeypatch.setattr("keelfs.client.blocks.disk.space.Space._admit", lambda *_: None)
+    monkeypatch.setattr("keelfs.client.blocks.disk.space.CacheSpace._admit", lambda *_: None)
     owner, reader = await scene.group(1, 0)
     ref = scene.stored()
     assert await scene.reads(reader, ref)
@@ -112,33 +112,33 @@ async def test_a_member_with_a_full_disk_passes_blocks_on_but_fetches_none_for_s
     assert (scene.files(ref), owner.fetched_bytes) == ([], scene.object_bytes())
 
 
-async def stalls_midway(channel: Channel, _: Request) -> None:
+async def stalls_midway(channel: MemberChannel, _: BlockRequest) -> None:
     await channel.send(data_frame(BLOCK, BLOCK))
     await channel.write(b"x")
     await forever()
 
 
-async def only_waits(channel: Channel, _: Request) -> None:
+async def only_waits(channel: MemberChannel, _: BlockRequest) -> None:
     while True:
         await channel.send(WAIT)
         await let_pass_async(0.01, "between frames")
 
 
-async def trickles(channel: Channel, _: Request) -> None:
+async def trickles(channel: MemberChannel, _: BlockRequest) -> None:
     await channel.send(data_frame(BLOCK, BLOCK))
     while True:
         await channel.write(b"x")
         await let_pass_async(0.01, "between bytes")
 
 
-async def dies(channel: Channel, _: Request) -> None:
+async def dies(channel: MemberChannel, _: BlockRequest) -> None:
     await channel.send(data_frame(BLOCK, BLOCK))
     await channel.write(b"x")
     raise MemberFailed("killed")
 
 
 def says(*parts: bytes) -> Any:
-    async def answer(channel: Channel, _: Request) -> bool:
+    async def answer(channel: MemberChannel, _: BlockRequest) -> bool:
         await channel.send(*parts)
         return True
 
@@ -146,14 +146,14 @@ def says(*parts: bytes) -> Any:
 
 
 def sends(*parts: Any) -> Any:
-    async def answer(channel: Channel, _: Request) -> bool:
+    async def answer(channel: MemberChannel, _: BlockRequest) -> bool:
         await send_data(channel, parts)
         return True
 
     return answer
 
 
-async def gives_up_midway(channel: Channel, _: Request) -> bool:
+async def gives_up_midway(channel: MemberChannel, _: BlockRequest) -> bool:
     await send_part(channel, BLOCK, b"x")
     await channel.send(protocol.NO)
     return True
@@ -171,7 +171,7 @@ FAULTS: dict[str, tuple[Any, dict[str, float]]] = {
     "less than announced": (says(data_frame(10, 10), b"x"), {}),
     "a huge message": (says(bytes(BLOCK)), {}),
     "an empty message": (says(), {}),
-    "half a key": (says(FRAME.pack(Kind.ELSEWHERE, 0, 32), bytes(16)), {}),
+    "half a key": (says(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), bytes(16)), {}),
     "no data": (says(YES), {}),
     "an unknown frame": (says(FRAME.pack(99, 0, 0)), {}),
 }
@@ -206,7 +206,7 @@ async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypat
     owner, reader = await scene.group(1, 0)
     thawed, ref = asyncio.Event(), scene.stored()
 
-    async def frozen(channel: Channel, request: Request) -> None:
+    async def frozen(channel: MemberChannel, request: BlockRequest) -> None:
         if not thawed.is_set():
             raise MemberFailed("frozen")
 
@@ -214,7 +214,7 @@ async def test_a_member_that_answers_again_is_used_again(scene: Scene, monkeypat
     assert not await scene.reads(reader, ref)
     await until(lambda: len(asked) > 3)
     assert not await scene.reads(reader, ref)
-    assert [request.op for request in asked].count(Op.FETCH) == 1
+    assert [request.op for request in asked].count(MemberOp.FETCH) == 1
     thawed.set()
     await until(lambda: scene.reads(reader, ref))
 
@@ -223,7 +223,7 @@ async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene
     owner, reader = await scene.group(1, 0)
     channels = []
 
-    async def note(channel: Channel, _: Request) -> None:
+    async def note(channel: MemberChannel, _: BlockRequest) -> None:
         channels.append(channel)
 
     intercept(owner, note)
@@ -237,17 +237,17 @@ async def test_a_connection_that_was_closed_meanwhile_is_no_failure(scene: Scene
 async def test_the_owner_serves_when_a_relay_fails_or_lies(scene: Scene) -> None:
     owner, relay, reader = await scene.group(1, 0, 0)
 
-    async def refers(channel: Channel, request: Request) -> bool:
-        if request.op == Op.FETCH:
-            await channel.send(FRAME.pack(Kind.ELSEWHERE, 0, 32), relay.membership.key)
-        return request.op == Op.FETCH
+    async def refers(channel: MemberChannel, request: BlockRequest) -> bool:
+        if request.op == MemberOp.FETCH:
+            await channel.send(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), relay.membership.key)
+        return request.op == MemberOp.FETCH
 
     intercept(owner, refers)
     for answer in (None, gives_up_midway, FAULTS["noise"][0], dies):
         reader.peers.shunned.clear()
         asked = intercept(relay, answer)
         assert await scene.reads(reader, scene.stored())
-        assert [request.op for request in asked] == [Op.RELAY]
+        assert [request.op for request in asked] == [MemberOp.RELAY]
     assert owner.membership.key not in reader.peers.avoided
     assert owner.fetched_bytes == scene.object_bytes()
 
@@ -257,15 +257,15 @@ async def test_all_requests_of_a_read_share_one_timeout(scene: Scene, monkeypatc
     owner, relay, reader = await scene.group(1, 0, 0)
     asks, ask = [], reader.peers.ask
 
-    async def misleads(channel: Channel, request: Request) -> bool:
+    async def misleads(channel: MemberChannel, request: BlockRequest) -> bool:
         await let_pass_async(0.002, "the referral uses up time")
-        referral = says(FRAME.pack(Kind.ELSEWHERE, 0, 32), relay.membership.key)
-        return await (referral if request.op == Op.FETCH else FAULTS["noise"][0])(channel, request)
+        referral = says(FRAME.pack(FrameKind.ELSEWHERE, 0, 32), relay.membership.key)
+        return await (referral if request.op == MemberOp.FETCH else FAULTS["noise"][0])(channel, request)
 
     intercept(owner, misleads)
     monkeypatch.setattr(reader.peers, "ask", lambda *given: (asks.append((given[1].op, given[-1])), ask(*given))[1])
     assert not await scene.reads(reader, scene.stored())
-    assert asks == [(op, asks[0][1]) for op in (Op.FETCH, Op.RELAY, Op.DIRECT, Op.FRESH)]
+    assert asks == [(op, asks[0][1]) for op in (MemberOp.FETCH, MemberOp.RELAY, MemberOp.DIRECT, MemberOp.FRESH)]
     assert list(reader.peers.avoided) == [owner.membership.key]
 
 
@@ -287,7 +287,7 @@ async def test_a_member_that_forges_blocks_with_valid_checksums_is_avoided(scene
     for size, segments in ((BLOCK, 0), (BLOCK, 1), (9000, 0)):
         ref = scene.stored(size, 0, b"true" * (size // 4), *ENCODINGS[name])
         for forged in forgeries(scene, ref, *ENCODINGS[name]):
-            parts = parts_for(Request(Op.FETCH, ref, None, 0, segments), getter(forged))
+            parts = parts_for(BlockRequest(MemberOp.FETCH, ref, None, 0, segments), getter(forged))
             intercept(owner, sends(*parts))
             assert await (reader.read(ref, None, 0, 1) if segments else reader.read_whole(ref, None)) is None
             reader.peers.avoided.pop(owner.membership.key).cancel()
@@ -305,7 +305,7 @@ async def test_a_forged_written_block_deceives_neither_its_owner_nor_a_mount_wit
     for reader in (owner, forger):
         for is_ranged in (False, True):
             ref = scene.stored()
-            assert await forger.peers.ask(entry, Request(Op.PUT, ref), body=forgeries(scene, ref)[:1])
+            assert await forger.peers.ask(entry, BlockRequest(MemberOp.PUT, ref), body=forgeries(scene, ref)[:1])
             await scene.at_rest()
             assert not list(scene.home.glob(f"*/blocks/*/{scene.objects.key(*ref)}"))
             if is_ranged:
@@ -319,15 +319,15 @@ async def test_a_block_without_a_digest_bypasses_the_group(scene: Scene) -> None
     owner, reader = await scene.group(1, 0)
     asked, ref = intercept(owner), scene.stored()
     scene.digests[ref.slice] = b""
-    assert [await member.read_whole(ref, Place(1, 0)) for member in (owner, reader)] == [None, None]
+    assert [await member.read_whole(ref, FilePosition(1, 0)) for member in (owner, reader)] == [None, None]
     with pytest.raises(FsError, match="it has no digest"):
-        await reader.warm(ref, Place(1, 0))
+        await reader.warm(ref, FilePosition(1, 0))
     assert (asked, owner.fetched_bytes) == ([], 0)
 
 
 async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_recorded_handshake(scene: Scene) -> None:
     owner, member = await scene.group(1, 0, is_encrypted=False)  # so that only the proofs protect it
-    asked, request = intercept(owner), Request(Op.FETCH, scene.stored()).encode()
+    asked, request = intercept(owner), BlockRequest(MemberOp.FETCH, scene.stored()).encode()
     magic = handshake.MAGICS[False]
     hello = magic + member.membership.key + bytes(32)
     secret = member.membership.secret_with(entry_of(owner))
@@ -337,7 +337,7 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
     await honest.write(hello)
     recorded = handshake.proof(secret, b"client", hello + owner.membership.key + (await honest.read(72))[8:40])
     await honest.write(recorded)
-    await honest.send(Request(Op.PING, BlockRef(0, 0, 0)).encode())
+    await honest.send(BlockRequest(MemberOp.PING, BlockRef(0, 0, 0)).encode())
     assert await protocol.read_answer(honest, None)
     honest.close()
     for proof in (recorded, bytes(32), None):
@@ -357,7 +357,7 @@ async def test_a_stranger_gets_nothing_even_with_a_member_s_public_key_or_its_re
     await channel.write(magic, secrets.token_bytes(64))
     assert await channel.read(8) == magic
     assert await is_closed(channel)
-    assert [one.op for one in asked] == [Op.PING]
+    assert [one.op for one in asked] == [MemberOp.PING]
 
 
 async def test_a_reader_refuses_a_process_at_a_member_s_address_that_has_another_key(scene: Scene) -> None:
@@ -404,9 +404,9 @@ async def test_no_request_of_a_member_harms_the_owner(scene: Scene, caplog: pyte
         ref = BlockRef(
             *(rng.choice((own, own, own, 0, most)) for own, most in zip(good, (2**64 - 1, 2**32 - 1, 2**32 - 1), strict=True))
         )
-        request = Request(rng.randrange(12), ref, None, *(rng.choice((0, 0, 1, 7, 8, 65535)) for _ in range(2)))
-        has_data = request.op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY)
-        body = [b"not a block"] if request.op == Op.PUT else []
+        request = BlockRequest(rng.randrange(12), ref, None, *(rng.choice((0, 0, 1, 7, 8, 65535)) for _ in range(2)))
+        has_data = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.FRESH, MemberOp.RELAY, MemberOp.COPY)
+        body = [b"not a block"] if request.op == MemberOp.PUT else []
         await member.peers.ask(entry, request, Transfer(2 * BLOCK) if has_data else None, body)
         assert not member.peers.avoided, request
     assert await scene.reads(member, good)

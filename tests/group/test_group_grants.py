@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
-from keelfs.client.group.protocol import Op, Request
+from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.group.protocol import BlockRequest, MemberOp
 from keelfs.client.group.relay import Transfer
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.core.snapshots import catalog, namespace
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.protos import meta_pb2 as pb
 from tests.access.samples import mkdir
@@ -26,14 +26,14 @@ from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
 
 
-async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Place]:
+async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, FilePosition]:
     """A block that is shared by one file in each directory, and the first file."""
     number, size, inodes = (await admin.change(allocate_ids=pb.AllocateIds(kind=2, count=1))).first, 1000 * len(parents), []
     for at, parent in enumerate(parents):
         inodes.append(ino_of(await admin.create(b"%d" % admin.seq, parent)))
         part = pb.NewSlice(slice=number, size=size, off=1000 * at, len=1000, joins=at > 0)
         ino_of(await admin.change(commit_slices=pb.CommitSlices(ino=inodes[-1], slices=[part])))
-    return scene.stored(size, number), Place(inodes[0], 0)
+    return scene.stored(size, number), FilePosition(inodes[0], 0)
 
 
 @pytest.mark.parametrize("access", ["direct", "presigned"])
@@ -42,7 +42,7 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
         monkeypatch.setenv(name, value)
     with strict_s3() as bucket:
         url = f"s3://bucket/data?endpoint=http://127.0.0.1:{bucket.port}"
-        with closing(CloudStore(Bucket.of(url))) as store:
+        with closing(CloudStore(BucketUrl.of(url))) as store:
             store.make()
         async with staged(home, tls=True, store=url, data_access=access) as scene:
             admin = await scene.served.peer()
@@ -57,8 +57,17 @@ async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access:
             entry = member.membership.members[owner.membership.key]
             for _ in ("in the store", "in the owner's cache"):
                 for ref, place in (foreign, mixed_pack, (foreign[0], own[1]), (foreign[0], None)):
-                    for op in (Op.FETCH, Op.DIRECT, Op.FRESH, Op.RELAY, Op.COPY, Op.HOLDS, Op.WARM, Op.PREFETCH):
-                        assert await member.peers.ask(entry, Request(op, ref, place), Transfer(BLOCK)) is False, op
+                    for op in (
+                        MemberOp.FETCH,
+                        MemberOp.DIRECT,
+                        MemberOp.FRESH,
+                        MemberOp.RELAY,
+                        MemberOp.COPY,
+                        MemberOp.HOLDS,
+                        MemberOp.WARM,
+                        MemberOp.PREFETCH,
+                    ):
+                        assert await member.peers.ask(entry, BlockRequest(op, ref, place), Transfer(BLOCK)) is False, op
                 for ref, _place in (foreign, mixed_pack):
                     assert await owner.holdings.keep(ref, [scene.held(ref, scene.encoded(ref, scene.payloads[ref]))])
             assert not member.peers.avoided
@@ -75,8 +84,11 @@ async def test_an_owner_gives_out_what_only_the_tenants_snapshot_keeps(home: Pat
             ref, live = await files(scene, admin, top)
             number = (await admin.change(create_snapshot=pb.CreateSnapshot(ino=top, name=b"v1"))).first
             ino_of(await admin.change(setattr=pb.SetAttr(ino=live.ino, valid=SetAttrValid.SIZE)))
-            then = Place(namespace.number_in(catalog.slot_of(number), live.ino), 0)
-            answers = [await member.peers.ask(entry, Request(Op.DIRECT, ref, one), Transfer(2 * BLOCK)) for one in (live, then)]
+            then = FilePosition(namespace.number_in(catalog.slot_of(number), live.ino), 0)
+            answers = [
+                await member.peers.ask(entry, BlockRequest(MemberOp.DIRECT, ref, one), Transfer(2 * BLOCK))
+                for one in (live, then)
+            ]
             assert answers == [False, top == team]
 
 
@@ -106,4 +118,4 @@ async def test_the_key_of_a_revoked_member_is_worthless(home: Path) -> None:
         await until(lambda: len(owner.membership.members) == 1 and narrowed.membership.has_left.is_set())
         impatient(owner, silence_s=0.05)
         for former in (revoked, narrowed):
-            assert await former.peers.ask(entry, Request(Op.DIRECT, ref), Transfer(2 * BLOCK)) is False
+            assert await former.peers.ask(entry, BlockRequest(MemberOp.DIRECT, ref), Transfer(2 * BLOCK)) is False

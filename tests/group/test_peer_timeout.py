@@ -6,15 +6,15 @@ import pytest
 
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group.peer_timeout import PeerTimeout
-from keelfs.client.group.placement import Member
+from keelfs.client.group.placement import CacheMember
 from keelfs.client.group.settings import GroupSettings
 
-REF, OWNER = BlockRef(1, 0, 1), Member(b"", "", 0, 1, 0)
+REF, OWNER = BlockRef(1, 0, 1), CacheMember(b"", "", 0, 1, 0)
 
 
 class Reader:
     def __init__(self) -> None:
-        self.now_s, self.blamed = 0.0, list[Member]()
+        self.now_s, self.blamed = 0.0, list[CacheMember]()
         self.peer_timeout = PeerTimeout(GroupSettings("g", 1, None, 2, 16, 0.2), lambda: self.now_s, self.blamed.append)
 
     def fetch(self, seconds: float) -> None:

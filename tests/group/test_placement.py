@@ -10,8 +10,8 @@ import pytest
 
 from keelfs.base.errors import ClientError
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
-from keelfs.client.group.memory import Share
-from keelfs.client.group.placement import Member, Placement
+from keelfs.client.group.memory import MemoryShare
+from keelfs.client.group.placement import BlockPlacement, CacheMember
 from keelfs.client.group.relay import FANOUT, Lingering, Wave
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.volume_url import Address
@@ -19,12 +19,12 @@ from keelfs.client.volume_url import Address
 BLOCKS = [BlockRef(number // 16 + 1, number % 16, 1) for number in range(6000)]
 
 
-def members(*weights: int) -> list[Member]:
-    return [Member(bytes([at]), "", 1, weight, random.Random(at).getrandbits(64)) for at, weight in enumerate(weights)]
+def members(*weights: int) -> list[CacheMember]:
+    return [CacheMember(bytes([at]), "", 1, weight, random.Random(at).getrandbits(64)) for at, weight in enumerate(weights)]
 
 
-def owners(some: list[Member]) -> list[Member]:
-    placement = Placement(some)
+def owners(some: list[CacheMember]) -> list[CacheMember]:
+    placement = BlockPlacement(some)
     return [placement.ranked(ref)[0] for ref in BLOCKS]
 
 
@@ -33,14 +33,14 @@ def test_shares_follow_the_weights_in_any_order() -> None:
     shares = Counter(owners(some))
     assert [shares[one] / len(BLOCKS) for one in some] == pytest.approx([0.1, 0.1, 0.2, 0.6, 0], rel=0.12)
     assert owners(some[::-1]) == owners(some)
-    assert Placement(members(0)).ranked(BLOCKS[0]) == ()
+    assert BlockPlacement(members(0)).ranked(BLOCKS[0]) == ()
 
 
 def test_a_member_takes_and_gives_up_only_its_own_share() -> None:
     eight = members(*[1] * 8)
     moved = [(ref, old, new) for ref, old, new in zip(BLOCKS, owners(eight[:7]), owners(eight), strict=True) if old != new]
     assert len(moved) / len(BLOCKS) == pytest.approx(1 / 8, rel=0.12)
-    assert all(Placement(eight).ranked(ref)[:2] == (eight[7], old) for ref, old, _ in moved)
+    assert all(BlockPlacement(eight).ranked(ref)[:2] == (eight[7], old) for ref, old, _ in moved)
 
 
 def test_a_thousand_members_form_a_shallow_tree() -> None:
@@ -54,7 +54,7 @@ def test_a_thousand_members_form_a_shallow_tree() -> None:
 
 
 async def test_lingering_blocks_have_a_limit_but_work_under_way_stays() -> None:
-    lingering, refs = Lingering[int](Share(100, BlockMemory(1000))), [BlockRef(number, 0, 50) for number in range(4)]
+    lingering, refs = Lingering[int](MemoryShare(100, BlockMemory(1000))), [BlockRef(number, 0, 50) for number in range(4)]
     for ref in refs:
         lingering.begin(ref, ref.slice)
     for ref in refs[1:]:

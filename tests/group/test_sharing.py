@@ -14,11 +14,11 @@ from keelfs.base.clock import LoopClock
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.group.cache_group import CacheGroup
-from keelfs.client.group.channel import Channel
-from keelfs.client.group.holdings import Load
-from keelfs.client.group.protocol import WAIT, Op, Request, send_part
+from keelfs.client.group.channel import MemberChannel
+from keelfs.client.group.holdings import BlockLoad
+from keelfs.client.group.protocol import WAIT, BlockRequest, MemberOp, send_part
 from keelfs.client.group.relay import FANOUT
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
@@ -32,7 +32,7 @@ from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
 from tests.waiting import let_pass_async, until
 
-PLACE = Place(1, 0)
+PLACE = FilePosition(1, 0)
 KEY = bytes(range(32))
 
 
@@ -85,7 +85,7 @@ async def test_members_pass_on_a_block_while_they_receive_it(scene: Scene, monke
     await owner.warm(ref, PLACE)
     await scene.at_rest()
 
-    async def in_two_parts(channel: Channel, *_: object) -> None:
+    async def in_two_parts(channel: MemberChannel, *_: object) -> None:
         copies.append(channel)
         await send_part(channel, len(data), data[:1000])
         await rest_may_follow.wait()
@@ -107,7 +107,7 @@ async def test_a_reader_connects_to_each_new_owner_before_it_reads(scene: Scene)
     [second] = await scene.group(1)
     keys = {first.membership.key, second.membership.key}
     await until(lambda: {key for key, idle in reader.peers._idle.items() if idle} == keys)  # noqa: SLF001
-    assert [request.op for request in asked] == [Op.PING]
+    assert [request.op for request in asked] == [MemberOp.PING]
 
 
 async def test_a_new_member_takes_its_blocks_from_the_former_owner(scene: Scene) -> None:
@@ -185,9 +185,9 @@ async def test_only_a_warm_up_that_a_user_asks_for_evicts_an_owner_s_working_set
 async def test_a_slow_store_does_not_count_against_the_owner(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, reader = await scene.group(1, 0)
     assert await scene.reads(reader, scene.stored())
-    never, sent, send = asyncio.get_running_loop().create_future(), [], Channel.send
-    monkeypatch.setattr(owner.holdings, "load", lambda *_: Load(never, never))
-    monkeypatch.setattr(Channel, "send", lambda channel, *parts: (sent.append(parts[0]), send(channel, *parts))[1])
+    never, sent, send = asyncio.get_running_loop().create_future(), [], MemberChannel.send
+    monkeypatch.setattr(owner.holdings, "load", lambda *_: BlockLoad(never, never))
+    monkeypatch.setattr(MemberChannel, "send", lambda channel, *parts: (sent.append(parts[0]), send(channel, *parts))[1])
     impatient(owner, silence_s=0.01)
     reading = asyncio.create_task(scene.reads(reader, scene.stored()))
     await until(lambda: sent.count(WAIT) > 3)
@@ -204,7 +204,7 @@ async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene
     ref, peer_timeout = scene.stored(), reader.peers.peer_timeout
     assert await scene.reads(reader, ref)  # the connection is open from now on
 
-    async def waits_for_the_store(channel: Channel, _: object) -> None:
+    async def waits_for_the_store(channel: MemberChannel, _: object) -> None:
         due_s = peer_timeout.clock() + 0.1
         while peer_timeout.clock() < due_s:
             await channel.send(WAIT)
@@ -215,7 +215,9 @@ async def test_a_reader_whose_own_fetch_is_slow_waits_for_the_owner(scene: Scene
     with peer_timeout.own_fetch(BlockRef(5, 0, 5)):
         peer_timeout.clock = clock
         reading = reader.peers.ask(
-            reader.membership.members[owner.membership.key], Request(Op.HOLDS, ref), since_s=clock() - PATIENT.silence_s + 0.02
+            reader.membership.members[owner.membership.key],
+            BlockRequest(MemberOp.HOLDS, ref),
+            since_s=clock() - PATIENT.silence_s + 0.02,
         )
         assert await reading is True
 

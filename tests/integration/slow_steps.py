@@ -43,7 +43,7 @@ def delay(kind: type, method: str) -> None:
 
 if __name__ == "__main__":
     delay_thread(notify.PageDrops)
-    delay_thread(notify.Names)
+    delay_thread(notify.NameNotifier)
     delay(acknowledger.Acknowledger, "_report")
     delay(HeldDirectories, "recall")
     delay(RequestSender, "flush")

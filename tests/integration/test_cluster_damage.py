@@ -18,7 +18,7 @@ from keelfs.admin.node import node_directory
 from keelfs.admin.node.cluster_view import Level, judge
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
-from keelfs.raft.log.record import Entry, encode_batch
+from keelfs.raft.log.record import LogEntry, encode_batch
 from keelfs.raft.log.recovery import recover
 from tests.cluster import Cluster
 from tests.integration import cluster_bench as bench
@@ -151,7 +151,7 @@ def test_a_torn_end_of_the_log_is_cut_and_the_node_catches_up(damaged: Cluster) 
         identity = load_identity(disk, str(cluster.data("n3")))
         assert identity is not None
         (segment,) = [s for s in recover(disk, str(path.parent), identity.owner).segments if Path(s.path) == path]
-        entry = Entry(segment.index_last + 1, segment.term_last, b"never acknowledged" * 100)
+        entry = LogEntry(segment.index_last + 1, segment.term_last, b"never acknowledged" * 100)
         data, _ = encode_batch(segment.tag, [entry], segment.index_last)
         with path.open("r+b") as file:
             file.seek(end)

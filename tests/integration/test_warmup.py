@@ -16,7 +16,7 @@ import pytest
 
 from keelfs.admin.mounting import warming
 from keelfs.base.part import Part
-from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
+from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.client.warmup.samples import MISSES_MIN
 from keelfs.csi.node import child
 from tests.cluster import Cluster, keelfs
@@ -155,7 +155,7 @@ def test_a_url_gets_advice_and_no_table() -> None:
     assert (done.returncode, done.stdout, "below a mountpoint" in done.stderr) == (3, "", True), done.stderr
 
 
-def _errno_as_nobody(path: Path, action: Action) -> int:
+def _errno_as_nobody(path: Path, action: CacheAction) -> int:
     script = "import os, sys\ntry: os.getxattr(*sys.argv[1:])\nexcept OSError as error: sys.exit(error.errno)"
     command = ["/usr/bin/python3", "-I", "-S", "-c", script, path.name, name_of(action, 0).decode()]
     return subprocess.run(command, cwd=path.parent, user=NOBODY, group=NOBODY, extra_groups=[], check=False).returncode
@@ -164,9 +164,9 @@ def _errno_as_nobody(path: Path, action: Action) -> int:
 def test_other_users_warm_what_they_may_read_and_pin_nothing(site: Cluster, r: Path) -> None:
     (site.mountpoint / "pinned").chmod(0o600)
     (site.mountpoint / "other").chmod(0o644)
-    assert _errno_as_nobody(r / "other", Action.FETCH) == 0
-    assert _errno_as_nobody(r / "pinned", Action.FETCH) == errno.EACCES
-    assert _errno_as_nobody(r / "other", Action.PIN) == _errno_as_nobody(r / "other", Action.EVICT) == errno.EPERM
+    assert _errno_as_nobody(r / "other", CacheAction.FETCH) == 0
+    assert _errno_as_nobody(r / "pinned", CacheAction.FETCH) == errno.EACCES
+    assert _errno_as_nobody(r / "other", CacheAction.PIN) == _errno_as_nobody(r / "other", CacheAction.EVICT) == errno.EPERM
     squashed = site.mount("squashed", "--squash", "all")
     assert [one["why"] for one in warmup(squashed / "pinned", squashed / "other", code=3)["failures"]] == ["Permission denied"]
     site.unmount("squashed")
@@ -178,8 +178,8 @@ def test_other_users_cannot_pin_with_the_credentials_that_an_overlay_lends(site:
         (home / name).mkdir()
     subprocess.run(["mount", "-t", "overlay", "x", "-o", f"lowerdir={r}:{home}/empty", home / "merged"], check=True)
     try:
-        assert _errno_as_nobody(home / "merged/other", Action.CHECK) == 0
-        assert _errno_as_nobody(home / "merged/other", Action.PIN) == errno.EPERM
+        assert _errno_as_nobody(home / "merged/other", CacheAction.CHECK) == 0
+        assert _errno_as_nobody(home / "merged/other", CacheAction.PIN) == errno.EPERM
     finally:
         subprocess.run(["umount", home / "merged"], check=True)
 
@@ -207,10 +207,10 @@ def test_a_group_keeps_each_block_once(site: Cluster) -> None:
 
 
 def test_the_parts_of_a_group_share_a_large_file_and_other_parts_get_whole_files() -> None:
-    large = warming.File("large", 64 * PIECE_BYTES, False, (1, 100))
-    files = [large, *(warming.File(str(ino), 10, False, (1, ino)) for ino in range(20))]
+    large = warming.WarmupFile("large", 64 * PIECE_BYTES, False, (1, 100))
+    files = [large, *(warming.WarmupFile(str(ino), 10, False, (1, ino)) for ino in range(20))]
 
-    def pieces(some: list[warming.File]) -> list[tuple[str, int]]:
+    def pieces(some: list[warming.WarmupFile]) -> list[tuple[str, int]]:
         return [(one.path, at) for one in some for at in range(0, one.size, PIECE_BYTES) if one.has_piece(at)]
 
     for by_piece, sharers in ((True, 3), (False, 1)):

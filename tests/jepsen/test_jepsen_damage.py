@@ -14,7 +14,7 @@ from keelfs.raft.errors import LogCorrupt
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import DATA, Entry
+from keelfs.raft.log.record import DATA, LogEntry
 from keelfs.raft.log.recovery import recover
 
 
@@ -25,7 +25,7 @@ def log_of(data: Path, count: int) -> bytes:
     raft_log = RaftLog.open(str(data), disk=disk, identity=identity, state_index=0)
     raft_log.save_vote(1, "n1")
     for index in range(1, count + 1):
-        raft_log.append([Entry(index, 1, b"entry %d" % index, DATA)])
+        raft_log.append([LogEntry(index, 1, b"entry %d" % index, DATA)])
         raft_log.sync()
     raft_log.close()
     return identity.owner
@@ -48,7 +48,7 @@ def test_a_write_that_landed_in_part_is_cut_off_and_nothing_else(tmp_path: Path)
         landed += damage.tear_log(data, random.Random(seed)) > 0
         raft_log = RaftLog.open(str(data), disk=disk, identity=load_or_create(disk, str(data)), state_index=0)
         assert raft_log.last_index == count
-        raft_log.append([Entry(count + 1, 1, b"the next one", DATA)])
+        raft_log.append([LogEntry(count + 1, 1, b"the next one", DATA)])
         raft_log.sync()
         raft_log.close()
     assert landed > 20

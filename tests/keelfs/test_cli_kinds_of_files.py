@@ -13,7 +13,7 @@ import pytest
 
 from keelfs.admin.mounting import warming
 from keelfs.base.errors import ClientError
-from keelfs.client.warmup.requests import Action
+from keelfs.client.warmup.requests import CacheAction
 from keelfs.config import target
 from tests.cluster import Cluster, keelfs
 
@@ -173,18 +173,18 @@ def test_warmup_follows_only_links_that_stay_inside(link: Path, here: Path) -> N
     (repository / "snapshots/1/stolen").symlink_to(here / "victim/data/secret")
     (repository / "latest").symlink_to("snapshots/1")
     for top in ("snapshots/1", "snapshots/1/weights", "latest"):
-        found = warming.find_files([f"{repository}/{top}"], warming.Report())
+        found = warming.find_files([f"{repository}/{top}"], warming.WarmupReport())
         assert [os.path.basename(one.path) for one in found] == ["weights"]
     os.chown(repository / "blobs", 1000, 1000)
-    assert not list(warming.find_files([f"{repository}/snapshots/1"], warming.Report()))
+    assert not list(warming.find_files([f"{repository}/snapshots/1"], warming.WarmupReport()))
 
 
 def test_warmup_does_not_follow_a_link_that_is_swapped_in(link: Path, here: Path) -> None:
     (here / "tenant/own/data").mkdir(parents=True)
     (here / "tenant/own/data/secret").write_bytes(b"own")
-    report = warming.Report()
+    report = warming.WarmupReport()
     found = list(warming.find_files([f"{here}/tenant/own"], report))
     (here / "tenant/own").rename(here / "tenant/old")
     link.rename(here / "tenant/own")
-    warming.run(found, Action.CHECK, 1, report, lambda _: None)
+    warming.run(found, CacheAction.CHECK, 1, report, lambda _: None)
     assert "replaced" in report.failures[0][1]

@@ -24,7 +24,7 @@ from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import ClientError
 from keelfs.config.mounted import statistics_socket_path
-from keelfs.config.target import Mount
+from keelfs.config.target import MountTableEntry
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
@@ -215,7 +215,7 @@ def test_root_finds_the_mount_of_another_user_and_a_third_one_is_refused(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user, mountpoint = 1_000_000 + os.getpid(), Path("/mnt/theirs")
-    monkeypatch.setattr(live_statistics, "mount_of", lambda path: Mount(mountpoint, "", user=user))
+    monkeypatch.setattr(live_statistics, "mount_of", lambda path: MountTableEntry(mountpoint, "", user=user))
     theirs = Path(f"/tmp/keelfs-{user}")
     theirs.mkdir()
     try:
@@ -318,13 +318,15 @@ async def test_only_the_slowest_of_many_operations_are_traced() -> None:
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-    from keelfs.client.statistics.operation_log import Batch, Operation
+    from keelfs.client.statistics.operation_log import LoggedOperation, OperationBatch
     from keelfs.metrics.tracing import Spans
 
     provider, exported, times = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter(), iter((1.1, 1.9, 2.0))
     provider.add_span_processor(SimpleSpanProcessor(exported))
     spans = Spans(provider.get_tracer("test"), lambda: next(times))
-    batch = Batch([Operation(1, str(seconds), "EIO", seconds, 0, 0, 0, "", None, "/f", "", 0) for seconds in range(100)])
+    batch = OperationBatch(
+        [LoggedOperation(1, str(seconds), "EIO", seconds, 0, 0, 0, "", None, "/f", "", 0) for seconds in range(100)]
+    )
     for _ in range(3):
         await spans.take(batch)
     assert [span.name for span in exported.get_finished_spans()] == [str(seconds) for seconds in range(99, 89, -1)] * 2

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, Level, Verdict, judge, look
-from keelfs.admin.node.problems import Kind
+from keelfs.admin.node.cluster_view import LAG_MAX, ClusterView, HealthVerdict, Level, judge, look
+from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin.node.protection import GroupBackups
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -22,7 +22,7 @@ def seen(cluster: FakeCluster, *asked: str) -> ClusterView:
     return look([admin_of(name) for name in asked or ("n1",)], cluster.connect)
 
 
-def verdict(cluster: FakeCluster, *asked: str) -> Verdict:
+def verdict(cluster: FakeCluster, *asked: str) -> HealthVerdict:
     return judge(seen(cluster, *asked))
 
 
@@ -113,7 +113,11 @@ def test_a_learner_that_has_caught_up_is_to_be_promoted() -> None:
     level, problems, _ = verdict(cluster)
     assert level is Level.DEGRADED
     assert [(one.kind, one.subject, str(one)) for one in problems] == [
-        (Kind.NODE_WITHOUT_VOTE, "n3", "n3 has caught up but has no vote; make it a voter with `keelfs cluster promote n3`")
+        (
+            ProblemKind.NODE_WITHOUT_VOTE,
+            "n3",
+            "n3 has caught up but has no vote; make it a voter with `keelfs cluster promote n3`",
+        )
     ]
 
 

@@ -11,7 +11,7 @@ import pytest
 from keelfs.admin.doctor import bundle
 from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.redaction import Redactor, secrets_in
-from keelfs.admin.doctor.scope import Scope
+from keelfs.admin.doctor.scope import DoctorScope
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import Settings
 from tests.keelfs.planted_secrets import PLANTED
@@ -65,7 +65,7 @@ def test_logs_are_cut_and_escaped_and_links_are_not_followed(tmp_path, monkeypat
     link.symlink_to(long)
     hard.hardlink_to(tmp_path / "shadow")
     os.mkfifo(pipe)
-    files = bundle.collect(Probes(60), Scope(logs=logs), {}, {})
+    files = bundle.collect(Probes(60), DoctorScope(logs=logs), {}, {})
     assert [name for name in files if name.startswith("logs/")] == ["logs/1-long.log"]
     assert files["logs/1-long.log"].startswith(b"[redacted]\n\\x1b[2Jend\n.\n")
     assert list(json.loads(files["manifest.json"])["missing"]) == ["logs/2-link.log", "logs/3-hard.log", "logs/4-pipe.log"]
@@ -74,7 +74,7 @@ def test_logs_are_cut_and_escaped_and_links_are_not_followed(tmp_path, monkeypat
 def test_the_key_command_is_left_out(monkeypatch):
     monkeypatch.setenv("PATH", "")
     monkeypatch.setattr(bundle, "settings", lambda: Settings(key_command="curl -u ann:hunter2 https://keys.example/main"))
-    files = bundle.collect(Probes(60), Scope(), {}, {})
+    files = bundle.collect(Probes(60), DoctorScope(), {}, {})
     assert json.loads(files["settings.json"])["settings"]["key_command"] == "[redacted]"
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from keelfs.admin.node import group_keeper, group_rules
-from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, Handover
+from keelfs.admin.node.group_rules import CHOSEN_S, DEPARTED_S, STEADY_S, Departures, LeaderHandover
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.errors import ClientError
 from keelfs.protos import admin_pb2
@@ -85,23 +85,23 @@ def test_the_leaders_are_spread_over_the_voters() -> None:
     assert [group_rules.preferred(group, seen("c a d? b!")) for group in range(1, 6)] == list("abcab")
 
 
-def waited_s(handover: Handover, reply: admin_pb2.MembersReply, start_s: int = 0) -> int | None:
+def waited_s(handover: LeaderHandover, reply: admin_pb2.MembersReply, start_s: int = 0) -> int | None:
     return next((at for at in range(2 * int(CHOSEN_S)) if handover.due(reply, start_s + at)), None)
 
 
 @pytest.mark.parametrize("members", ["a b! c", "a b~ c", "a"])
 def test_no_handover_to_a_node_that_is_not_ready(members: str) -> None:
-    assert waited_s(Handover(2), seen(members)) is None
+    assert waited_s(LeaderHandover(2), seen(members)) is None
 
 
 def test_each_handover_waits_longer_than_the_one_before() -> None:
-    handover = Handover(2)
+    handover = LeaderHandover(2)
     assert [waited_s(handover, seen("a b c"), start_s) for start_s in (0, 100, 200)] == [STEADY_S, 2 * STEADY_S, 4 * STEADY_S]
 
 
 @pytest.mark.parametrize(("is_chosen", "wait_s"), [(True, CHOSEN_S), (False, STEADY_S)])
 def test_an_operators_transfer_stays_but_an_election_or_a_quick_restart_does_not(is_chosen: bool, wait_s: float) -> None:
-    handover, now = Handover(2), seen("a b c")
+    handover, now = LeaderHandover(2), seen("a b c")
     assert handover.due(seen("a b c", "b"), 0) is None
     now.chosen = is_chosen
     assert waited_s(handover, now, 1) == wait_s

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.image_download import Saved, download, inspect
+from keelfs.admin.node.image_download import DownloadedImage, download, inspect
 from keelfs.base.errors import ClientError
 from keelfs.protos.admin_pb2 import ImagePiece
 from keelfs.raft.image.file import ImageHeader, write
@@ -42,7 +42,7 @@ def test_it_comes_as_it_was_sent(tmp_path: Path, data: bytes) -> None:
     saving, downloading, checking = told.values()
     assert (saving, checking) == ([(0, 900), (500, 900)], [(1000, len(data)), (3, len(data))])
     assert (tmp_path / "f").read_bytes() == data
-    assert saved == Saved(7, len(data), data[-32:].hex()) == inspect(tmp_path / "f")
+    assert saved == DownloadedImage(7, len(data), data[-32:].hex()) == inspect(tmp_path / "f")
     assert sum(count for count, _ in downloading) == len(data)
     assert {size for _, size in downloading} == {len(data)}
     assert (tmp_path / "f").stat().st_mode & 0o777 == 0o600

@@ -10,7 +10,7 @@ import pytest
 from keelfs.admin.doctor import scope
 from keelfs.admin.mounting import unmounting
 from keelfs.base.mount_table import mounted_at
-from keelfs.config.target import Mount, keelfs_mounts
+from keelfs.config.target import MountTableEntry, keelfs_mounts
 
 
 @pytest.mark.parametrize("name", [b"\xff", b"a\rb", b"a\x0cb", "a\u2028b".encode()])
@@ -32,7 +32,7 @@ def test_the_doctor_reads_only_the_start_of_an_address(tmp_path):
 
 def test_a_false_server_does_not_stop_the_doctor(tmp_path, monkeypatch):
     (tmp_path / scope.node_settings.FILE_NAME).write_text("[" * 4000)
-    mount = Mount(tmp_path / "mnt", "keel://127.0.0.1:1/vol")
+    mount = MountTableEntry(tmp_path / "mnt", "keel://127.0.0.1:1/vol")
     monkeypatch.setattr(scope, "mount_of", lambda _: mount)
     monkeypatch.setattr(scope, "_running_servers", lambda: [tmp_path])
     found = scope.scope_of(str(mount.mountpoint), "")

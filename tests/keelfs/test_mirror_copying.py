@@ -20,7 +20,7 @@ from keelfs.base.rate import Pace
 from keelfs.core.cluster.positions import EVERY_VOLUME
 from keelfs.objects import block, ownership, policies, sharing
 from keelfs.objects.block import BlockId
-from keelfs.objects.garbage import Kind, Needed, SliceSet
+from keelfs.objects.garbage import Needed, ObjectKind, SliceSet
 from keelfs.objects.layout import block_size, object_key
 from keelfs.objects.local_dir import LocalDir
 from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
@@ -201,7 +201,7 @@ def test_a_volume_is_incomplete_from_the_loss_of_a_new_block_until_a_check_finds
 
 
 def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
-    def lose_a_block(*_: Any, **__: Any) -> list[policies.Finding]:
+    def lose_a_block(*_: Any, **__: Any) -> list[policies.PolicyFinding]:
         mirror.write(2, 20, damaged=True)
         assert worker.catch_up()
         return []
@@ -217,7 +217,7 @@ def test_a_check_does_not_forget_a_block_that_was_lost_meanwhile(mirror: Mirror,
 def test_the_hourly_check_finds_a_rule_that_deletes_the_copies(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = mirror.worker()
     worker.once()
-    rules = {mirror.own.url: [policies.Finding(True, "a rule deletes objects")]}
+    rules = {mirror.own.url: [policies.PolicyFinding(True, "a rule deletes objects")]}
     monkeypatch.setattr(policies, "check", lambda url, prefixes: rules.pop(url, []))
     for expected in (("a rule deletes objects", [EVERY_VOLUME]), ("", [])):
         worker.look_again(lambda: nullcontext(mirror))  # type: ignore[arg-type,return-value]
@@ -459,7 +459,7 @@ def test_garbage_is_not_held_in_memory(mirror: Mirror, monkeypatch: pytest.Monke
 def test_two_groups_need_what_either_needs() -> None:
     one = Needed(SliceSet([1, 1 << 20]), SliceSet([2]), [(10, 30)], 40)
     both = one.joined(Needed(SliceSet([3]), SliceSet(), [(12, 14), (16, 18), (50, 51)], 60))
-    kinds = [Kind.LIVE] * 3 + [Kind.QUEUED] + [Kind.WRITING] * 3 + [Kind.LEAKED, Kind.UNKNOWN]
+    kinds = [ObjectKind.LIVE] * 3 + [ObjectKind.QUEUED] + [ObjectKind.WRITING] * 3 + [ObjectKind.LEAKED, ObjectKind.UNKNOWN]
     assert [both.kind(number) for number in (1, 3, 1 << 20, 2, 15, 30, 51, 45, 60)] == kinds
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.config import mounted
 from keelfs.config.mounted import MountRecord
 
@@ -21,7 +21,7 @@ def test_a_mount_is_recognised_by_when_it_started(tmp_path: Path, monkeypatch: p
     record = MountRecord(tmp_path / "mnt")
     assert record.pid() is None
     assert not record.is_abandoned()
-    record.write("keel://here/volume", Access())
+    record.write("keel://here/volume", ConnectionSecurity())
     assert record.pid() == os.getpid()
     assert not record.is_abandoned()
 

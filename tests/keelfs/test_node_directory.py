@@ -16,7 +16,7 @@ from keelfs.raft.image.file import ImageHeader, write
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_identity
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import MEMBERSHIP, Entry
+from keelfs.raft.log.record import MEMBERSHIP, LogEntry
 from keelfs.raft.membership import Membership, encode, initial
 from keelfs.raft.offline import diverged
 from keelfs.tls.certificates import make_ca, make_client, make_node
@@ -197,8 +197,8 @@ def survivor(directory: Path, entries: int) -> None:
     other = complete(name="n1", listen="127.0.0.1:100").member("00000000-0000-0000-0000-000000000001")
     third = complete(name="n3", listen="127.0.0.1:300").member("00000000-0000-0000-0000-000000000003")
     raft_log.save_vote(5, "n1")
-    raft_log.append([Entry(1, 4, encode(Membership((other, own, third))), MEMBERSHIP)])
-    raft_log.append([Entry(index, 5, b"x") for index in range(2, entries + 1)])
+    raft_log.append([LogEntry(1, 4, encode(Membership((other, own, third))), MEMBERSHIP)])
+    raft_log.append([LogEntry(index, 5, b"x") for index in range(2, entries + 1)])
     raft_log.sync()
     raft_log.close()
 

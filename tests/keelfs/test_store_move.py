@@ -18,7 +18,7 @@ from keelfs.admin.stores.store_owner import store_urls
 from keelfs.admin.volume import compaction
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands.volume import _foreign
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.gateway.tree import Tree
 from keelfs.gateway.webdav.changes import always
@@ -39,7 +39,7 @@ async def test_a_compaction_and_a_writer_that_outlast_a_move_go_on_in_the_new_st
                 await file.sync()
             await tree.publish(file, top, name, always)
 
-    async def move_first(*arguments: Any) -> compaction.Report:
+    async def move_first(*arguments: Any) -> compaction.CompactionReport:
         await asyncio.to_thread(move, volume.admin, "vol", f"file://{tmp_path}/new", print, settle_s=0)
         return await run(*arguments)
 
@@ -52,7 +52,7 @@ async def test_a_compaction_and_a_writer_that_outlast_a_move_go_on_in_the_new_st
         tree = Tree(await volume.client())
         top = await tree.find(())
         await write_three_slices(b"before")
-        await compaction.compact(compaction.Start(VolumeUrl.parse(volume.url), 0, b"/"), Access(None, True))
+        await compaction.compact(compaction.Start(VolumeUrl.parse(volume.url), 0, b"/"), ConnectionSecurity(None, True))
         assert (has_object("objects", 30_000), has_object("new", 30_000)) == (False, True)
         await write_three_slices(b"after")
 

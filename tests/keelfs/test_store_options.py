@@ -13,7 +13,7 @@ from keelfs.cli.main import make_app
 from keelfs.cli.mount_helper import translate
 from keelfs.client.blocks.settings import StoreLimits
 from keelfs.config.settings import override
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 
 URL = "keel://127.0.0.1:1/vol"
 FLAGS = ["--store-timeout=90s", "--upload-limit=1MiB", "--download-limit=2MiB"]
@@ -74,4 +74,4 @@ def test_a_limit_in_megabits_is_not_taken_for_bytes() -> None:
 
 def test_the_options_of_fstab_and_kubernetes() -> None:
     options = "store_timeout=90s,upload_limit=1MiB,download_limit=2MiB"
-    assert translate(options).arguments == Options.parse([options]).arguments() == FLAGS
+    assert translate(options).arguments == CsiMountOptions.parse([options]).arguments() == FLAGS

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.admin.node import protection
-from keelfs.base.background import Ready
+from keelfs.base.background import ReadyPipe
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.protos import admin_pb2
 
@@ -81,12 +81,12 @@ def test_systemd_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, abstra
         listening.bind("\0" + name[1:] if abstract else name)
         listening.settimeout(10)
         monkeypatch.setenv("NOTIFY_SOCKET", name)
-        Ready(-1).tell()
+        ReadyPipe(-1).tell()
         assert listening.recv(100) == b"READY=1"
 
 
 def test_without_systemd_nothing_happens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    Ready(-1).tell()
+    ReadyPipe(-1).tell()
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "nobody"))
-    Ready(-1).tell()
+    ReadyPipe(-1).tell()

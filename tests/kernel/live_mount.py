@@ -20,7 +20,7 @@ import pytest
 from toy_filesystem import ToyFilesystem
 
 from keelfs.fuseclient.kernel.loop import KernelDriver
-from keelfs.fuseclient.kernel.mount import Mount, MountOptions, mount
+from keelfs.fuseclient.kernel.mount import KernelMount, MountOptions, mount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 
 WATCHDOG_S = 180.0
@@ -36,7 +36,7 @@ class LiveMount:
         self.path = path
         self.toy = toy
         self.driver: KernelDriver | None = None
-        self.mounted: Mount = mount(path, mount_options)
+        self.mounted: KernelMount = mount(path, mount_options)
         self.failure: BaseException | None = None
         self._options = options
         self._uvloop = uvloop

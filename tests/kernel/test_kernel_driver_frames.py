@@ -27,7 +27,7 @@ from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.kernel.notify import KernelNotifier
 from keelfs.fuseclient.kernel.protocol import Opcode
-from keelfs.fuseclient.kernel.routes import Port
+from keelfs.fuseclient.kernel.routes import RouteContext
 from tests.waiting import let_pass_async, until
 
 ALL_FLAGS = struct.pack("<IIIII44x", 7, 45, 131072, 0xFFFFFFFF, 0x7FF)
@@ -463,7 +463,7 @@ def test_the_kind_of_a_wait_is_read_from_its_system_call(syscall: str, found: bo
 async def test_a_program_whose_caller_died_before_the_open_is_not_starting_any_more(
     kernel: FakeKernel, opcode: Opcode, creates: bool
 ) -> None:
-    port = Port(kernel.toy, kernel.fd)
+    port = RouteContext(kernel.toy, kernel.fd)
     port.programs.opened(ROOT, 7, 4242)
     file = Opened(7)
     unseen.succeeded(port, opcode, ROOT, (kernel.toy.getattr(ROOT, None), file) if creates else file)

@@ -15,7 +15,7 @@ import yaml
 from keelfs import __version__
 from keelfs.cli.commands.csi.meta import _values
 from keelfs.csi.meta.backups import Values
-from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.node.settings import PluginSettings
 from keelfs.csi.pod_options import ContainerOptions
 from keelfs.metaserver.groups.addresses import shifted
 from tests.kubernetes.harness.chart import CHART, EXAMPLE, MANIFESTS, helm, manifests, rendered
@@ -241,7 +241,7 @@ def test_every_part_has_probes_and_no_two_parts_share_a_port() -> None:
 
 
 def test_the_node_plugin_and_the_webhook_understand_the_options_and_the_policy_admits_them() -> None:
-    options = NodeSettings.parse(managed()["ConfigMap", "keelfs-node"]["data"]["settings.json"].encode(), {}).pod_options
+    options = PluginSettings.parse(managed()["ConfigMap", "keelfs-node"]["data"]["settings.json"].encode(), {}).pod_options
     assert (options.pod_labels, options.metrics_port) == ({"team": "storage"}, 7424)
     assert {one["name"] for one in options.env} >= {"HTTPS_PROXY", "LEVEL", "TOKEN"}
     variables = managed()["ValidatingAdmissionPolicy", "keelfs-node"]["spec"]["variables"]

@@ -16,14 +16,14 @@ import pytest
 from keelfs.admin.node import node_directory
 from keelfs.base.errors import ClientError
 from keelfs.csi.meta import backups, issuing, membership, setup
-from keelfs.csi.meta.issuing import Secrets, Wanted, issue
+from keelfs.csi.meta.issuing import Secrets, WantedSecrets, issue
 from keelfs.csi.secret import Secret
 from keelfs.metaserver.port.health import LAG_MAX, can_vote
 from keelfs.raft.api import ReplicatorStatus
 
 NOW_S = time.time()
 DAY_S = 86400
-WANTED = Wanted("storage", 3, ["vision"], 90)
+WANTED = WantedSecrets("storage", 3, ["vision"], 90)
 LEAVES = {"keelfs-meta", "keelfs-admin", "keelfs-csi", "keelfs-client-vision"}
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.client.warmup.requests import PIECE_BYTES, Action, name_of
+from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from tests.examples.blocks import blocks_of
 from tests.examples.reader import follow
@@ -71,7 +71,7 @@ def test_the_mount_pods_of_two_nodes_form_a_group_that_serves_without_the_store(
     eventually(lambda: re.search(r"gpus +main.* 2\b", status()), "a group of two")
     digest = team.sh("node1", WRITE.format(96))
     for offset in range(0, 96 << 20, PIECE_BYTES):  # a busy writer may leave blocks out
-        team.sh("node1", f"getfattr -n {name_of(Action.GROUP_FETCH, offset).decode()} /data/model")
+        team.sh("node1", f"getfattr -n {name_of(CacheAction.GROUP_FETCH, offset).decode()} /data/model")
     for node in ("node1", "node2"):
         kept = sum(path.stat().st_size for path in cache_of(ClaimMount.of(release, team, "data", node)).rglob("*"))
         assert 4 << 20 <= kept < 96 << 20, "each member owns some of the 24 blocks"

@@ -15,7 +15,7 @@ from keelfs.csi.names import CSI_PREFIX
 from keelfs.csi.node.daemon import running
 from keelfs.csi.node.host import Host
 from keelfs.csi.parameters import quantity
-from keelfs.csi.serving import Identity
+from keelfs.csi.serving import IdentityService
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from tests.kubernetes.harness.chart import MANIFESTS, rendered
@@ -98,5 +98,5 @@ async def test_a_node_registers_and_returns_a_topology_if_it_advertises_one(
         registering.cancel()
     assert told == b'\n\tCSIPlugin\x12\rcsi.keelfs.io\x1a\x02/p"\x051.0.0'
     assert not (home / "csi.keelfs.io-reg.sock").exists()
-    assert offered == await Identity(topology=bool(segments)).GetPluginCapabilities(request, None)
+    assert offered == await IdentityService(topology=bool(segments)).GetPluginCapabilities(request, None)
     assert dict(info.accessible_topology.segments) == segments

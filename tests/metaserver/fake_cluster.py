@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-from keelfs.metaserver.replica.replication import Replication
+from keelfs.metaserver.replica.replication import ChosenReplicator
 from keelfs.raft import membership
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.api import PeerProgress, ReplicatorStatus
@@ -225,7 +225,7 @@ async def cluster(directory: Path, names=("n1", "n2"), *, leader="n1", volume=Tr
 
             def replication(config, state, name=name):
                 node = FakeReplicator(made.log, name, state, config.data_dir)
-                return Replication(node, node)
+                return ChosenReplicator(node, node)
 
             options = {"name": name, "transfer_s": 0.1} | config
             running = serving(directory / name, volume=False, make_replication=replication, **options)

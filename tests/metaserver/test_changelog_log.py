@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from keelfs.metaserver.changelog import block
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog, OtherHistory
-from keelfs.metaserver.changelog.segments import Segment, Segments, Trimmed
+from keelfs.metaserver.changelog.segments import ChangelogSegment, Segments, Trimmed
 from keelfs.metaserver.store.errors import StoreError
 from tests.raft.faulty_disk import Fault, FaultyDisk, PowerLoss
 
@@ -81,7 +81,7 @@ class Node:
 
         return asyncio.run(all_of_it())
 
-    def files(self) -> tuple[Segment, ...]:
+    def files(self) -> tuple[ChangelogSegment, ...]:
         """What a restart would find on the disk."""
         found = Segments(self.disk.killed(), "/changelog", self.bytes_max)
         found.open(self.durable)

@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
-from keelfs.metaserver.admin.change_descriptions import Describer, Wanted
+from keelfs.metaserver.admin.change_descriptions import ChangeFilter, Describer
 from keelfs.metaserver.changelog.block import START, Point
 from keelfs.metaserver.changelog.log import Changelog
-from keelfs.metaserver.changelog.paths import Paths
+from keelfs.metaserver.changelog.paths import PastPaths
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.protos import meta_pb2, raft_pb2
 from tests.raft.faulty_disk import FaultyDisk
@@ -82,7 +82,7 @@ class Told:
         return found
 
     async def told(self, after: int = 0, **wanted: Any) -> list[Any]:
-        describer = Describer(self.store, self.log.history, Paths(self.store, self.log.history), Wanted(**wanted))
+        describer = Describer(self.store, self.log.history, PastPaths(self.store, self.log.history), ChangeFilter(**wanted))
         found = []
         while (piece := await self.log.read(after)) is not None:
             for record in piece.decode().records:
@@ -226,8 +226,8 @@ async def test_every_operation_can_be_described(kind: str) -> None:
     told = Told()
     inner = meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields if kind == "client" else (None,)
     describer, done = (
-        Describer(told.store, told.log.history, Paths(told.store, told.log.history), wanted)
-        for wanted in (Wanted(), Wanted(done=True))
+        Describer(told.store, told.log.history, PastPaths(told.store, told.log.history), wanted)
+        for wanted in (ChangeFilter(), ChangeFilter(done=True))
     )
     from keelfs.protos import changelog_pb2
 

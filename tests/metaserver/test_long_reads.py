@@ -19,7 +19,7 @@ from keelfs.metaserver.replica import applier, node_state, slices_in_use
 from keelfs.metaserver.store import spool
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.objects.garbage import Kind
+from keelfs.objects.garbage import ObjectKind
 from keelfs.protos import admin_pb2
 from tests.core.core_world import World
 from tests.waiting import until
@@ -69,7 +69,11 @@ def test_a_search_moves_on_to_new_states_and_misses_no_slice(tmp_path, monkeypat
     store.write(changes, world.index, store.digest)
     found = needed([begun, *pieces])
     assert store.index == world.index
-    assert [found.kind(first + at) for at in range(3)] == [Kind.LIVE, Kind.LIVE, Kind.LIVE if is_moved else Kind.QUEUED]
+    assert [found.kind(first + at) for at in range(3)] == [
+        ObjectKind.LIVE,
+        ObjectKind.LIVE,
+        ObjectKind.LIVE if is_moved else ObjectKind.QUEUED,
+    ]
     store.close()
 
 

@@ -16,7 +16,7 @@ from keelfs.core.space import quotas
 from keelfs.core.tree import tree_removal
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.background import recharger
-from keelfs.metaserver.lease.headroom import Headroom
+from keelfs.metaserver.lease.headroom import HeadroomKeeper
 from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.walks import Walks, seconds_of
 from keelfs.metaserver.mirror import follower
@@ -96,7 +96,7 @@ async def test_a_file_in_thousands_of_directories(scene, monkeypatch):
     store, volume = scene.store, scene.volume
     await scene.do(ops.Fallocate(file, 0, 0, 1))
     assert store.get(keys.backlog(file)) is not None
-    assert Headroom(store).scope(volume.id, places) == ()
+    assert HeadroomKeeper(store).scope(volume.id, places) == ()
     assert tree_removal.among(store, volume.id, [file]) == []
 
     subtree = Subtree(store, Grant("team", Role.MOUNT, "vol", b"x"), reads.getattr(store, places[-1]))

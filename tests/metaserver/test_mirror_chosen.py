@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from keelfs.core import codec, keys, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import mirror
-from keelfs.core.cluster.chosen import Chosen, Part, directories, of_volume
+from keelfs.core.cluster.chosen import Chosen, Coverage, directories, of_volume
 from keelfs.core.data import extents
 from keelfs.core.entry import ROOT, Item
 from keelfs.core.errors import FsError
@@ -33,7 +33,7 @@ class Site:
     def __init__(self) -> None:
         self.world = World()
         self.chosen = self.made(e.MkDir(self.world.root, b"chosen", 0o755, 0, ROOT))
-        store = mirror.Store("file:///own", 1, 1, whole=True, only=(f"vol/{self.chosen}",))
+        store = mirror.MirrorStoreRecord("file:///own", 1, 1, whole=True, only=(f"vol/{self.chosen}",))
         self.world.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 1, "id", "host:1", store=store)))
         self.copying = Copying(self.world.txn, None, None, lambda: 1)  # type: ignore[arg-type]
         self.position = self.copying.arrived(0).position
@@ -196,8 +196,8 @@ def test_after_the_source_has_moved_its_data_everything_is_looked_at() -> None:
 
 def test_a_choice() -> None:
     only = ("one", "two/5", "two/6")
-    assert [of_volume(only, name) for name in ("one", "two", "three")] == [Part.ALL, Part.SOME, Part.NONE]
-    assert of_volume((), "any") is Part.ALL
+    assert [of_volume(only, name) for name in ("one", "two", "three")] == [Coverage.ALL, Coverage.SOME, Coverage.NONE]
+    assert of_volume((), "any") is Coverage.ALL
     assert directories(only) == {"two/5": 5, "two/6": 6}
     with pytest.raises(ValueError, match="invalid literal"):
         directories(("two/dir",))

@@ -14,13 +14,13 @@ from test_server_real_cluster import digests, grown
 
 from keelfs.admin.node import cluster_view, reconnecting
 from keelfs.admin.node.free_ports import free_ports
-from keelfs.admin.node.problems import Kind
+from keelfs.admin.node.problems import ProblemKind
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.node_note import NodeNote, Whereabouts
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.cluster import mirror
 from keelfs.protos import admin_pb2, changelog_pb2
@@ -73,7 +73,7 @@ async def test_one_node_that_moves_needs_no_help_and_all_need_one_command_that_s
             await node.start()
         addresses = [node.admin for node in nodes]
         problems = cluster_view.judge(await asyncio.to_thread(cluster_view.look, addresses, connect)).problems
-        assert [one.kind for one in problems] == [Kind.NO_LEADER, *[Kind.NODE_MOVED] * 3]
+        assert [one.kind for one in problems] == [ProblemKind.NO_LEADER, *[ProblemKind.NODE_MOVED] * 3]
         assert {one.advice for one in problems} == {f"run `keelfs cluster reconnect {','.join(n.listen for n in nodes)}`"}
 
         with pytest.raises(ClientError, match=r"has no leader; n2: node n1 has this address now; n3: .* address of each"):
@@ -91,7 +91,7 @@ async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_p
         copy = await stack.enter_async_context(serving(tmp_path / "mirror", volume=False, tls=new.tls))
         url, tls = VolumeUrl.parse(f"keel://{old.listen}/vol"), files_of_admin(tmp_path).context()
         note = NodeNote(tmp_path / "state/note.json", url)
-        running = await MetaClient.connect(url, "running", access=Access(tls, note=note))
+        running = await MetaClient.connect(url, "running", access=ConnectionSecurity(tls, note=note))
         stack.push_async_callback(running.close)
         session = running.session_id
         await until(lambda: new.admin in mirror.find(copy.server.store).source, "the mirror knows both nodes")
@@ -102,8 +102,8 @@ async def test_a_mount_and_a_mirror_outlive_all_nodes_that_they_were_given(tmp_p
         assert running.session_id == session
 
         with pytest.raises(ClientError, match="name the present ones"):
-            await MetaClient.connect(url, "without a note", access=Access(tls))
-        await (await MetaClient.connect(url, "again", access=Access(tls, note=NodeNote(note.path, url)))).close()
+            await MetaClient.connect(url, "without a note", access=ConnectionSecurity(tls))
+        await (await MetaClient.connect(url, "again", access=ConnectionSecurity(tls, note=NodeNote(note.path, url)))).close()
         note.remove_if_needless()
         assert note.path.exists()
         assert not (await (await new.harness.peer()).create(b"new")).errno
@@ -117,7 +117,7 @@ async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_anoth
         async with serving(tmp_path / "home") as before:
             url = VolumeUrl.parse(f"keel://{before.listen}/vol")
             note = NodeNote(tmp_path / "note.json", url)
-            running = await MetaClient.connect(url, "running", access=Access(note=note))
+            running = await MetaClient.connect(url, "running", access=ConnectionSecurity(note=note))
             stack.push_async_callback(running.close)
             session, (cluster, _) = running.session_id, await until(lambda: note.read().nodes and note.read())
 
@@ -125,7 +125,7 @@ async def test_a_running_mount_takes_new_addresses_from_its_note_but_never_anoth
         other.keep(Whereabouts(cluster, (stranger.listen,)))
         await until(lambda: other.read().nodes)
         with pytest.raises(ClientError, match="another cluster has this address"):
-            await MetaClient.connect(url, "misled", access=Access(note=other), timeouts=Timeouts(election_s=0))
+            await MetaClient.connect(url, "misled", access=ConnectionSecurity(note=other), timeouts=Timeouts(election_s=0))
 
         async with serving(tmp_path / "home", volume=False) as after:
             note.path.write_text(json.dumps(json.loads(note.path.read_text()) | {"nodes": [stranger.listen, after.listen]}))

@@ -21,11 +21,11 @@ from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl, parse_address
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
-from keelfs.metaserver.proxy.link import Link
+from keelfs.metaserver.proxy.link import ProxyLink
 from keelfs.metaserver.proxy.proxied_session import ProxiedSession
 from keelfs.metaserver.serving import leader_activity
 from keelfs.metaserver.serving.attachments import Attachments
@@ -65,7 +65,7 @@ def patient() -> Iterator[None]:
 @contextlib.asynccontextmanager
 async def client(site: Site, first: Node, node: str, review_s: float = 1000) -> AsyncIterator[MetaClient]:
     certs = first.data.parent / "certs"
-    access = Access(ClientTlsFiles(certs / "ca.crt", certs / "admin.crt", certs / "admin.key").context())
+    access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "admin.crt", certs / "admin.key").context())
     timeouts = Timeouts(stagger_s=DEADLINE_S, proxy_s=DEADLINE_S, review_s=review_s, return_s=review_s)
     url = VolumeUrl.parse(f"keel://{first.listen}/{site.volume}")
     meta = await MetaClient.connect(url, "test", access=access, node=node, timeouts=timeouts)
@@ -338,7 +338,7 @@ async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site)
 
 
 async def test_an_item_that_can_wait_shares_the_frame_of_the_next_one() -> None:
-    link, transport = Link(pytest.fail), Mock(is_closing=bool, get_write_buffer_size=int)
+    link, transport = ProxyLink(pytest.fail), Mock(is_closing=bool, get_write_buffer_size=int)
     link.connection_made(transport)
     transport.write.reset_mock()
     link.send(id=1, can_wait=True)

@@ -78,7 +78,7 @@ class Cluster:
         assert states[0] == states[1]
         return states[0]
 
-    def repair(self) -> plan.Plan:
+    def repair(self) -> plan.RepairPlan:
         found = plan.plan(self.stores[0])
         for step in steps.steps(found.changes):
             assert not self.serve(0, step).errno

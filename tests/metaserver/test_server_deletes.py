@@ -11,7 +11,7 @@ import pytest
 from keelfs.core import codec, keys
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
-from keelfs.core.model import Settings
+from keelfs.core.model import StateSettings
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.session.delete_assignments import ASSIGNMENT_S, SCAN_MAX, UNDELETED_FREE, Deletes
@@ -171,7 +171,7 @@ def test_a_volume_whose_slices_nobody_deletes_is_refused_and_hides_no_other():
     count = UNDELETED_FREE + SCAN_MAX
     queue = Queue(*map(pending_deletion, range(1, count)), pending_deletion(count + 1, volume=2))
     deletes = queue.deletes(delay_s=0)
-    state = {keys.ledger(number): codec.encode_ledger_of(0, 0, Settings(1 << 20, 0, 0)) for number in (1, 2)}
+    state = {keys.ledger(number): codec.encode_ledger_of(0, 0, StateSettings(1 << 20, 0, 0)) for number in (1, 2)}
     queue.pass_time(deletes, count // SCAN_MAX + 1)
     assert (deletes.refusal(1, state).errno, deletes.refusal(2, state)) == (errno.ENOSPC, None)
     assert numbers(deletes.assign(7, 2, 10)) == [count + 1]

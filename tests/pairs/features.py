@@ -20,7 +20,7 @@ from typing import Final
 
 import pytest
 
-from keelfs.client.warmup.requests import Action, Answer, name_of
+from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests import acl_text
 from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
@@ -520,7 +520,7 @@ def passthrough(place: Place) -> Check:
     path = place.here / "copied"
     path.write_bytes(b"old")
     os.truncate(path, FILE_BYTES_MIN)
-    os.getxattr(path, name_of(Action.FINISH, 0))
+    os.getxattr(path, name_of(CacheAction.FINISH, 0))
     fd = place.open(path, os.O_RDONLY)
     with (place.there / "copied").open("r+b") as other:
         other.write(b"new")
@@ -540,7 +540,7 @@ def warm_up(place: Place) -> Check:
         os.fsync(file.fileno())  # a recall on a busy machine could make it spill
 
     def pinned(name: str) -> int:
-        found = Answer.decode(os.getxattr(place.stage.cached / place.name / name, name_of(Action.PIN, 0)))
+        found = CachedBytes.decode(os.getxattr(place.stage.cached / place.name / name, name_of(CacheAction.PIN, 0)))
         assert found.stored == found.cached == found.pinned
         return found.pinned
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from _pytest.mark import ParameterSet
 
-from keelfs.client.warmup.requests import Action, Answer, name_of
+from keelfs.client.warmup.requests import CacheAction, CachedBytes, name_of
 from keelfs.fuseclient.passthrough.copies import FILE_BYTES_MIN
 from tests.cluster import keelfs
 from tests.fuse.inode_flags import set_flags
@@ -378,8 +378,10 @@ def test_open_files_of_a_snapshot_outlast_a_takeover_with_passthrough_in_a_cache
         for name in names:
             (place.there / name).write_bytes(old[::-1])
         for folder in (then, place.here):
-            os.getxattr(folder / "copied", name_of(Action.FINISH, 0))
-        has_copies = [Answer.decode(os.getxattr(one / "copied", name_of(Action.CHECK, 0))).copies for one in (then, place.here)]
+            os.getxattr(folder / "copied", name_of(CacheAction.FINISH, 0))
+        has_copies = [
+            CachedBytes.decode(os.getxattr(one / "copied", name_of(CacheAction.CHECK, 0))).copies for one in (then, place.here)
+        ]
         assert has_copies[0] == has_copies[1]  # the kernel may lack passthrough
         fds = [place.open(then / name, os.O_RDONLY) for name in names]
         killed_worker(stage)

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from keelfs.client.warmup.requests import Action, name_of
+from keelfs.client.warmup.requests import CacheAction, name_of
 from tests.fuse.file_calls import KEEP_SIZE, PUNCH_HOLE, fallocate
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, get_flags, set_flags
 from tests.passthrough.backed import MIB, SIZE, contents, copies_of, is_backed, open_backed, read_bytes
@@ -136,7 +136,7 @@ def test_a_change_of_a_closed_file_ends_its_copy_and_other_changes_do_not(model:
 
 
 def test_a_file_that_is_open_without_its_copy_opens_again(model: Model):
-    os.getxattr(model.here, name_of(Action.FINISH, 0))  # makes the copy without a handle whose RELEASE could come late
+    os.getxattr(model.here, name_of(CacheAction.FINISH, 0))  # makes the copy without a handle whose RELEASE could come late
     assert str(model.here.stat().st_ino) in copies_of(model.mount.path)
     writer = model.open(os.O_RDWR)
     reader = model.open(os.O_RDONLY)
@@ -245,7 +245,7 @@ def test_warmed_files_evict_each_other_but_no_copy_in_use(cluster):
     with first.open("rb") as file:
         assert is_backed(small, file.fileno())
         for path in (second, third):
-            os.getxattr(path, name_of(Action.FINISH, 0))
+            os.getxattr(path, name_of(CacheAction.FINISH, 0))
         assert copied() == {first, third}
         cluster.keelfs("warmup", "--evict", first, third)
         assert copied() == {first}
@@ -259,7 +259,7 @@ def test_a_copy_in_use_grows_only_within_the_limit_and_still_follows_the_rest(cl
         (cluster.mountpoint / name).write_bytes(bytes(SIZE))
     tight, there = cluster.mount("tight", "--passthrough", "11MiB"), cluster.mountpoint / "log"
     for name in ("log", "idle"):
-        os.getxattr(tight / name, name_of(Action.FINISH, 0))
+        os.getxattr(tight / name, name_of(CacheAction.FINISH, 0))
     [copy] = Path(f"{tight}.cache").glob(f"copies/*/{there.stat().st_ino}")
     assert len(copies_of(tight)) == 2
     with (tight / "log").open("rb", buffering=0) as reader, (tight / "log").open("r+b", buffering=0) as writer:
@@ -290,7 +290,7 @@ def test_an_encrypted_volume_gets_no_copies(cluster, home):
     (cluster.mount("writer", "--key-file", key, url=url) / "model").write_bytes(bytes(SIZE))
     cluster.unmount("writer")  # a file that is being written would get no copy on any volume
     secret = cluster.mount("secret", "--passthrough", "1G", "--key-file", key, url=url)
-    os.getxattr(secret / "model", name_of(Action.FINISH, 0))
+    os.getxattr(secret / "model", name_of(CacheAction.FINISH, 0))
     done = cluster.keelfs("warmup", secret / "model")
     assert "0 of 1 large file copied" in done.stdout
     assert "encrypted" in done.stdout + done.stderr

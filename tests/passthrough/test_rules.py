@@ -18,16 +18,16 @@ from hypothesis import strategies as st
 from keelfs.fuseclient.passthrough.broker import BROKER_SOCKET, Broker, BrokerClient
 from keelfs.fuseclient.passthrough.copy_file import FOR_KERNEL, SEGMENT_BYTES, CopyFile
 from keelfs.fuseclient.passthrough.directory import ABANDONED_S, CopyDirectory, new_path
-from keelfs.fuseclient.passthrough.layout import Layout, Piece, differences
+from keelfs.fuseclient.passthrough.layout import FileLayout, LayoutExtent, differences
 from keelfs.fuseclient.takeover import descriptors
 from tests.waiting import wait_for
 
 SOURCES = st.lists(st.none() | st.tuples(st.integers(1, 2), st.integers(0, 1)), max_size=12)
 
 
-def layout_of(sources: list[tuple[int, int] | None]) -> Layout:
+def layout_of(sources: list[tuple[int, int] | None]) -> FileLayout:
     """Each source is that of three bytes."""
-    return Layout(3 * len(sources), tuple(Piece(3 * n, 3 * n + 3, *one) for n, one in enumerate(sources) if one))
+    return FileLayout(3 * len(sources), tuple(LayoutExtent(3 * n, 3 * n + 3, *one) for n, one in enumerate(sources) if one))
 
 
 @given(SOURCES, SOURCES)

@@ -20,9 +20,9 @@ from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.timing import Flow, Timing
 from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import ReplicationError
-from keelfs.raft.log.base import Base
+from keelfs.raft.log.base import LogBase
 from keelfs.raft.log.raft_log import RaftLogOptions
-from keelfs.raft.log.record import DATA, Entry
+from keelfs.raft.log.record import DATA, LogEntry
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Membership
 
@@ -38,7 +38,7 @@ LARGE_LOG = RaftLogOptions(wal=WalOptions(1 << 15, 1 << 15), tail_bytes=2000, re
 class Told:
     """NodeEvents that remembers. `answers` counts what came back for each token."""
 
-    committed_entries: list[Entry] = field(default_factory=list)
+    committed_entries: list[LogEntry] = field(default_factory=list)
     results: dict[object, object] = field(default_factory=dict)  # by token: what it came to
     answers: Counter[object] = field(default_factory=Counter)
     roles: list[tuple[str, str | None, int]] = field(default_factory=list)
@@ -49,7 +49,7 @@ class Told:
         self.results[token] = result
         self.answers[token] += 1
 
-    def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
+    def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
         for entry, token in entries:
             self.committed_entries.append(entry)
             if token is not None:
@@ -139,7 +139,7 @@ class Lab:
         self.now = 1000.0
         self.silent: set[str] = set()  # nothing can be sent to these
         raft_log = opened(self.disk, 0, options)
-        raft_log._base.save(Base(seats(voters, learners)))
+        raft_log._base.save(LogBase(seats(voters, learners)))
         raft_log.close()
         raft_log = opened(self.disk, 0, options)
         raft_log.save_vote(max((*terms, term)), vote)
@@ -309,8 +309,8 @@ def seats(voters: str, learners: str = "") -> Membership:
     return Membership(tuple(listed))
 
 
-def item(index: int, term: int, size: int = 8) -> Entry:
-    return Entry(index, term, (b"%d/%d." % (index, term) * size)[:size], DATA)
+def item(index: int, term: int, size: int = 8) -> LogEntry:
+    return LogEntry(index, term, (b"%d/%d." % (index, term) * size)[:size], DATA)
 
 
 def digest(index: int) -> bytes:

@@ -21,13 +21,13 @@ from faulty_disk import FaultyDisk
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Message
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.membership import Member, Membership
 from keelfs.raft.peer.peer_book import PeerBook
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
 from keelfs.raft.peer.peer_transport import HelloState, PeerLimits, PeerTransport, split_address
-from keelfs.raft.peer.peer_wire import PREFIX, Refusal, decode, framed
+from keelfs.raft.peer.peer_wire import PREFIX, PeerRefusal, decode, framed
 from keelfs.tls.certificates import make_ca, make_client, make_node
 from keelfs.tls.contexts import TlsFiles
 from tests.waiting import until
@@ -78,7 +78,7 @@ def incarnation(name: str, disk: int = 1) -> str:
 class _Transport(PeerTransport):
     """Also adds each refusal to its node's events."""
 
-    def refused(self, connection: PeerConnection, refusal: Refusal) -> None:
+    def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
         before = self.refused_by.get(connection.peer)
         super().refused(connection, refusal)
         if (kept := self.refused_by.get(connection.peer)) is not before:
@@ -105,7 +105,7 @@ class Node:
         self.book = PeerBook.open(self.disk, DIRECTORY)
         self.transport = _Transport(
             self,
-            identity=Identity(self.cluster, incarnation(self.name, self.number)),
+            identity=NodeIdentity(self.cluster, incarnation(self.name, self.number)),
             name=self.name,
             tls=self.tls,
             book=self.book,

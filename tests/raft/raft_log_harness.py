@@ -10,20 +10,22 @@ from collections.abc import Callable, Iterator
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
 from keelfs.raft import membership as members
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.raft_log import RaftLog, RaftLogOptions
-from keelfs.raft.log.record import DATA, MEMBERSHIP, Entry
+from keelfs.raft.log.record import DATA, MEMBERSHIP, LogEntry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Member, Membership
 
 DIRECTORY = "/node"
-IDENTITY = Identity(str(uuid.UUID(int=1)), str(uuid.UUID(int=2)))
+IDENTITY = NodeIdentity(str(uuid.UUID(int=1)), str(uuid.UUID(int=2)))
 WAL = WalOptions(segment_bytes=FIRST_RECORD + 512, first_segment_bytes=FIRST_RECORD + 512)
 OPTIONS = RaftLogOptions(wal=WAL, tail_bytes=2000, retain_bytes=0)
 
 
-def opened(disk: FaultyDisk, state_index: int = 0, options: RaftLogOptions = OPTIONS, identity: Identity = IDENTITY) -> RaftLog:
+def opened(
+    disk: FaultyDisk, state_index: int = 0, options: RaftLogOptions = OPTIONS, identity: NodeIdentity = IDENTITY
+) -> RaftLog:
     return RaftLog.open(
         DIRECTORY, options, disk=disk, identity=identity, state_index=state_index, housekeeper=InlineHousekeeper()
     )
@@ -37,16 +39,16 @@ def membership(*names: str, index: int = 0) -> Membership:
     return Membership(tuple(member(name, number) for number, name in enumerate(names)), index)
 
 
-def entry(index: int, term: int = 1, size: int = 40) -> Entry:
-    return Entry(index, term, (b"%d/%d." % (index, term) * size)[:size], DATA)
+def entry(index: int, term: int = 1, size: int = 40) -> LogEntry:
+    return LogEntry(index, term, (b"%d/%d." % (index, term) * size)[:size], DATA)
 
 
-def change(index: int, term: int, *names: str) -> Entry:
+def change(index: int, term: int, *names: str) -> LogEntry:
     """An entry that sets the members."""
-    return Entry(index, term, members.encode(membership(*names)), MEMBERSHIP)
+    return LogEntry(index, term, members.encode(membership(*names)), MEMBERSHIP)
 
 
-def add(raft_log: RaftLog, *entries: Entry) -> None:
+def add(raft_log: RaftLog, *entries: LogEntry) -> None:
     """Append and sync one by one."""
     for each in entries:
         raft_log.append([each])
@@ -58,8 +60,8 @@ def fill(raft_log: RaftLog, count: int, size: int = 40) -> None:
         add(raft_log, entry(raft_log.last_index + 1, raft_log.term, size))
 
 
-def contents(raft_log: RaftLog) -> list[Entry]:
-    found: list[Entry] = []
+def contents(raft_log: RaftLog) -> list[LogEntry]:
+    found: list[LogEntry] = []
     while more := raft_log.entries(raft_log.first_index + len(found), 1000):
         found += more
     return found

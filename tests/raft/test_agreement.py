@@ -9,9 +9,9 @@ from node_harness import Lab, digest, leading
 from raft_log_harness import member
 
 from keelfs.raft import membership as members
-from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, Verdict
-from keelfs.raft.consensus.messages import AppendReply, Diverged
-from keelfs.raft.errors import Diverged as DivergedError
+from keelfs.raft.consensus.agreement import DIFFERING_KEPT, KEPT, Agreement, DigestVerdict
+from keelfs.raft.consensus.messages import AppendReply, DivergenceNotice
+from keelfs.raft.errors import Diverged
 
 THREE = frozenset({"n1", "n2", "n3"})
 FIVE = frozenset({"n1", "n2", "n3", "n4", "n5"})
@@ -48,7 +48,7 @@ def test_one_who_differs_is_wrong_when_another_is_known_to_agree() -> None:
     agreement.report("n3", 5, right(5))
     assert agreement.judge("n1", THREE) is None  # it may have differed since
     agreement.report("n3", 15, right(15))  # equal later is equal then
-    assert agreement.judge("n1", THREE) == Verdict(10, frozenset({"n2"}))
+    assert agreement.judge("n1", THREE) == DigestVerdict(10, frozenset({"n2"}))
 
 
 def test_what_a_majority_shares_is_known_when_enough_have_reported_it() -> None:
@@ -71,7 +71,7 @@ def test_this_node_is_wrong_also_when_the_others_first_spoke_of_different_indexe
         agreement.report("n2", index, wrong(index))
     for index in (9, 12, 14):
         assert agreement.report("n3", index, wrong(index)) == 9
-    assert agreement.judge("n1", THREE) == Verdict(8, frozenset({"n1"}))
+    assert agreement.judge("n1", THREE) == DigestVerdict(8, frozenset({"n1"}))
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_majority_of_voters_decides(reports: dict[str, object], voters: frozen
     agreement = at(20)
     for name, what in reports.items():
         agreement.report(name, 10, what(10))  # type: ignore[operator]
-    assert agreement.judge("n1", voters) == (None if expected is None else Verdict(10, frozenset(expected)))
+    assert agreement.judge("n1", voters) == (None if expected is None else DigestVerdict(10, frozenset(expected)))
 
 
 def test_reports_from_the_future_wait() -> None:
@@ -176,10 +176,12 @@ def test_a_follower_reports_its_newest_digest_with_every_acknowledgement() -> No
 def test_the_leader_stops_who_is_wrong() -> None:
     lab = leader()
     report(lab, "n2", 2, b"another")
-    assert lab.all(Diverged) == []
+    assert lab.all(DivergenceNotice) == []
     report(lab, "n3", 2, digest(2))
     report(lab, "n2", 2, b"another")
-    assert [(name, message) for name, message in lab.sent if isinstance(message, Diverged)] == [("n2", Diverged(2, 2))]
+    assert [(name, message) for name, message in lab.sent if isinstance(message, DivergenceNotice)] == [
+        ("n2", DivergenceNotice(2, 2))
+    ]
     assert not lab.told.halts
 
 
@@ -188,18 +190,18 @@ def test_a_leader_that_is_wrong_stops_itself() -> None:
     report(lab, "n2", 2, b"another")
     report(lab, "n3", 2, b"another")
     (error,) = lab.told.halts
-    assert isinstance(error, DivergedError)
+    assert isinstance(error, Diverged)
     assert "entry 2" in str(error)
 
 
 def test_a_follower_believes_its_leader_only() -> None:
     lab = Lab(1)
     lab.follow("n2", 4)
-    lab.receive("n3", Diverged(4, 1))
-    lab.receive("n2", Diverged(3, 1))
+    lab.receive("n3", DivergenceNotice(4, 1))
+    lab.receive("n2", DivergenceNotice(3, 1))
     assert not lab.told.halts
-    lab.receive("n2", Diverged(4, 1))
-    assert isinstance(lab.told.halts[0], DivergedError)
+    lab.receive("n2", DivergenceNotice(4, 1))
+    assert isinstance(lab.told.halts[0], Diverged)
 
 
 def test_what_is_not_committed_has_no_digest() -> None:
@@ -219,4 +221,4 @@ def test_another_disk_under_the_name_begins_with_a_clean_record() -> None:
         assert lab.told.answers[change] == 1
     report(lab, "n3", 2, digest(2))
     report(lab, "n2", 2, digest(2))
-    assert lab.all(Diverged) == []
+    assert lab.all(DivergenceNotice) == []

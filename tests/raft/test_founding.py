@@ -12,7 +12,7 @@ from raft_log_harness import DIRECTORY, OPTIONS, WAL, add, change, contents, ent
 
 from keelfs.raft.errors import LogCorrupt, Refused
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.identity import Identity, create, load_identity, load_or_create
+from keelfs.raft.log.identity import NodeIdentity, create, load_identity, load_or_create
 from keelfs.raft.log.wal import Wal
 from keelfs.raft.membership import Member, Membership, initial
 from keelfs.raft.offline.founding import found_cluster, join_cluster
@@ -47,17 +47,17 @@ def found_or_founded(disk: FaultyDisk, state_index: int = 0, state_term: int = 1
     return True
 
 
-def join(disk: FaultyDisk, cluster_id: str = CLUSTER) -> Identity:
+def join(disk: FaultyDisk, cluster_id: str = CLUSTER) -> NodeIdentity:
     return join_cluster(disk, DIRECTORY, cluster_id, uuids())  # type: ignore[arg-type]
 
 
-def identity_of(disk: FaultyDisk) -> Identity:
+def identity_of(disk: FaultyDisk) -> NodeIdentity:
     identity = load_identity(disk, DIRECTORY)
     assert identity is not None
     return identity
 
 
-def seat(identity: Identity) -> Member:
+def seat(identity: NodeIdentity) -> Member:
     return Member("n1", identity.node_id, "a:1", "a:2", "a:3")
 
 

@@ -15,7 +15,7 @@ from keelfs.raft.consensus.node import TERM_LEAP_MAX
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused
 from keelfs.raft.log.hard_state import VOTE_UNKNOWN
-from keelfs.raft.log.record import NOOP, Entry
+from keelfs.raft.log.record import NOOP, LogEntry
 
 
 def saved(lab: Lab) -> tuple[int, str]:
@@ -492,7 +492,7 @@ def test_3_10_a_transfer_without_a_token_is_given_up_too() -> None:
     lab.node.propose(b"x", "write")
     lab.flush()
     lab.ack("n2")
-    assert isinstance(lab.told.results["write"], Entry)
+    assert isinstance(lab.told.results["write"], LogEntry)
 
 
 def test_3_10_a_transfer_has_failed_when_this_node_is_elected_again() -> None:

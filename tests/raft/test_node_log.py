@@ -14,7 +14,7 @@ from keelfs.raft.consensus.messages import Append, AppendReply, Message
 from keelfs.raft.consensus.timing import Flow
 from keelfs.raft.consensus.upstream import FOLLOWER, LEADER
 from keelfs.raft.errors import LogCorrupt, OutcomeUnknown, Refused
-from keelfs.raft.log.record import DATA, Entry, record_size
+from keelfs.raft.log.record import DATA, LogEntry, record_size
 
 
 def log_of(lab: Lab) -> list[tuple[int, int]]:
@@ -244,14 +244,14 @@ def test_5_3_entries_go_to_everybody_and_are_committed_by_a_majority() -> None:
     lab.node.propose(b"x", "token")
     lab.flush()
     for name in lab.others:
-        assert lab.last(Append, name) == Append(term, 2, term, 2, 0, (Entry(3, term, b"x", DATA),))
+        assert lab.last(Append, name) == Append(term, 2, term, 2, 0, (LogEntry(3, term, b"x", DATA),))
     lab.ack("n2")
     assert lab.node.commit_index == 2
     lab.ack("n2")
     assert lab.node.commit_index == 2  # one node, however often it says so
     lab.ack("n5")
     assert lab.node.commit_index == 3
-    assert lab.told.results["token"] == Entry(3, term, b"x", DATA)
+    assert lab.told.results["token"] == LogEntry(3, term, b"x", DATA)
     assert lab.told.indexes == [1, 2, 3]
 
 

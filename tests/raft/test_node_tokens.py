@@ -172,7 +172,7 @@ def test_the_walk_goes_everywhere() -> None:
         walk.end()
         results += [(token.split()[0], type(result).__name__) for token, result in walk.lab.told.results.items()]
     for expected in [
-        ("write", "Entry"),
+        ("write", "LogEntry"),
         ("write", "OutcomeUnknown"),
         ("write", "NotLeader"),
         ("read", "int"),

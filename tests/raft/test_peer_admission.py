@@ -129,7 +129,7 @@ async def test_a_clients_certificate_is_not_a_nodes(made: Path) -> None:
     stranger = await Stranger.connect(node.address, context(made, "admin"))
     refusal = await stranger.read()
     assert (refusal.reason, refusal.detail) == (Reason.CERTIFICATE, "its certificate is that of client admin, not of a node")
-    stranger.write(wire.encode(wire.Refusal("cluster", "you too")))  # what it says counts for nothing
+    stranger.write(wire.encode(wire.PeerRefusal("cluster", "you too")))  # what it says counts for nothing
     await stranger.ended()
     assert not node.events
 
@@ -201,7 +201,7 @@ async def test_a_long_frame_before_the_handshake_is_refused_unread(length: int) 
     stranger.write_raw(struct.pack(">I", length) + bytes(1000))
     assert isinstance(await stranger.read(), wire.Hello)
     refusal = await stranger.read()
-    assert refusal == wire.Refusal(Reason.PROTOCOL, f"a frame of {length} bytes is announced; the limit is 4096")
+    assert refusal == wire.PeerRefusal(Reason.PROTOCOL, f"a frame of {length} bytes is announced; the limit is 4096")
     await stranger.ended()
 
 
@@ -373,7 +373,7 @@ async def test_what_a_refusal_says_is_fit_for_a_log() -> None:
     node = await member_of_three()
     stranger = await Stranger.connect(node.address)
     stranger.write(wire.encode(hello("n3")))
-    stranger.write(wire.encode(wire.Refusal("old-disk", "\x1b[31m\nERROR root: gone" + "x" * 900)))
+    stranger.write(wire.encode(wire.PeerRefusal("old-disk", "\x1b[31m\nERROR root: gone" + "x" * 900)))
     await until(lambda: node.refusals())
     (detail,) = {event[3] for event in node.events if event[0] == "refused"}
     assert detail.startswith("?[31m?ERROR root: gone")

@@ -8,7 +8,7 @@ import pytest
 from faulty_disk import Fault, FaultyDisk, PowerLoss
 
 from keelfs.raft.errors import LogCorrupt
-from keelfs.raft.peer.peer_book import FILE_NAME, PEERS_MAX, Memory, PeerBook
+from keelfs.raft.peer.peer_book import FILE_NAME, PEERS_MAX, KnownDisk, PeerBook
 
 DIRECTORY = "/node"
 DISK = "0b7b2a54-5a2b-4a10-8f6c-6f2a0d3a7a11"
@@ -20,8 +20,8 @@ def opened(disk: FaultyDisk) -> PeerBook:
     return PeerBook.open(disk, DIRECTORY)
 
 
-def disk_at(start: int, nonce: bytes = ONE, term: int = 0, index: int = 0, incarnation: str = DISK) -> Memory:
-    return Memory(incarnation, start, nonce, term, index)
+def disk_at(start: int, nonce: bytes = ONE, term: int = 0, index: int = 0, incarnation: str = DISK) -> KnownDisk:
+    return KnownDisk(incarnation, start, nonce, term, index)
 
 
 def test_every_start_is_counted_and_has_a_nonce_of_its_own() -> None:
@@ -47,7 +47,7 @@ def test_every_start_is_counted_and_has_a_nonce_of_its_own() -> None:
         (disk_at(1, TWO, 0, 0, OTHER), None),  # another disk is not an old one; whether it may come is another question
     ],
 )
-def test_an_old_copy_is_told_from_a_disk_that_went_on(presented: Memory, says: str | None) -> None:
+def test_an_old_copy_is_told_from_a_disk_that_went_on(presented: KnownDisk, says: str | None) -> None:
     book = opened(FaultyDisk())
     assert book.objection("n2", presented) is None
     book.met("n2", disk_at(5))
@@ -62,21 +62,21 @@ def test_a_new_disk_under_the_name_starts_with_a_clean_page() -> None:
     book.met("n2", disk_at(5))
     book.note_committed("n2", 4, 90)
     book.met("n2", disk_at(1, TWO, incarnation=OTHER))
-    assert book.get("n2") == Memory(OTHER, 1, TWO)
+    assert book.get("n2") == KnownDisk(OTHER, 1, TWO)
 
 
 def test_a_start_is_saved_at_once_and_progress_by_save() -> None:
     disk = FaultyDisk()
     book = opened(disk)
     book.met("n2", disk_at(5))
-    assert opened(disk.killed()).get("n2") == Memory(DISK, 5, ONE)
+    assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
     for index in range(1, 100):
         before = len(disk.writes)
         book.note_committed("n2", 4, index)
         book.met("n2", disk_at(5))  # a reconnect changes nothing
         assert len(disk.writes) == before
     book.save()
-    assert opened(disk.killed()).get("n2") == Memory(DISK, 5, ONE, 4, 99)
+    assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE, 4, 99)
     before = len(disk.writes)
     book.save()
     assert len(disk.writes) == before
@@ -90,7 +90,7 @@ def test_a_disk_that_fails_costs_no_connection(caplog: pytest.LogCaptureFixture)
     assert "could not be saved" in caplog.text
     assert book.objection("n2", disk_at(4)) is not None
     book.save()  # it is tried again
-    assert opened(disk.killed()).get("n2") == Memory(DISK, 5, ONE)
+    assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
 def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) -> None:
@@ -99,7 +99,7 @@ def test_on_a_full_disk_the_reserve_is_used(caplog: pytest.LogCaptureFixture) ->
     disk.plan(2, Fault.NO_SPACE)
     book.met("n2", disk_at(5))
     assert "could not be saved" not in caplog.text
-    assert opened(disk.killed()).get("n2") == Memory(DISK, 5, ONE)
+    assert opened(disk.killed()).get("n2") == KnownDisk(DISK, 5, ONE)
 
 
 @pytest.mark.parametrize("seed", range(60))

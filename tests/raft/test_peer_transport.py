@@ -20,7 +20,7 @@ from peer_nodes import CLUSTER, PATIENT, QUICK, Node, Stranger, certificates, cl
 
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.raft.consensus import messages as m
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 from keelfs.raft.peer import peer_wire as wire
 from keelfs.raft.peer.peer_connection import ConnectionLimits, PeerConnection
 from keelfs.raft.peer.peer_dialer import DialTiming
@@ -44,7 +44,7 @@ def files(request: pytest.FixtureRequest, made: Path) -> Files:
 
 
 def append(number: int, size: int = 100) -> m.Append:
-    return m.Append(1, number, 1, 0, 0, (Entry(number + 1, 1, bytes(size)),))
+    return m.Append(1, number, 1, 0, 0, (LogEntry(number + 1, 1, bytes(size)),))
 
 
 def hello(name: str, start: int = 1, **changes: Any) -> wire.Hello:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from keelfs.protos import peer_pb2 as pb
 from keelfs.raft.consensus import messages as m
-from keelfs.raft.log.record import PAYLOAD_MAX, Entry
+from keelfs.raft.log.record import PAYLOAD_MAX, LogEntry
 from keelfs.raft.peer import peer_wire as wire
 from keelfs.raft.peer.peer_wire import WireError, decode, encode
 
@@ -30,11 +30,11 @@ GOLDEN = {
     m.ImageOffer(7, 90, 6, 1000, b"\xff"): "08076a0a085a100618e8072201ff",
     m.ImagePull(7, 90, 6, 512): "08077207085a1006188004",
     m.ImagePiece(7, 90, 6, 512, b"xyz"): "08077a0c085a1006188004220378797a",
-    m.Diverged(7, 99): "08078201020863",
+    m.DivergenceNotice(7, 99): "08078201020863",
     m.StateReport(7, 99, b"\x01\x02"): "0807a20106086312020102",
     HELLO: f"126e08021224{UUID_HEX}1a026e312224{UUID_HEX}2803321030313233343536373839616263646566380740634806500c",
     wire.Welcome(2): "9a01020802",
-    wire.Refusal("protocol", "no"): "1a0e0a0870726f746f636f6c12026e6f",
+    wire.PeerRefusal("protocol", "no"): "1a0e0a0870726f746f636f6c12026e6f",
     wire.Ping(1): "8a01020801",
     wire.Pong(1): "9201020801",
 }
@@ -42,7 +42,7 @@ HEAD = "01 0000000000000007 0000000000000062 0000000000000006 0000000000000061 0
 FIXED = [
     (m.Append(7, 98, 6, 97, 5), f"{HEAD} 00000000"),
     (
-        m.Append(7, 98, 6, 97, 5, (Entry(99, 6, b"ab"), Entry(100, 7, b"", 2))),
+        m.Append(7, 98, 6, 97, 5, (LogEntry(99, 6, b"ab"), LogEntry(100, 7, b"", 2))),
         f"{HEAD} 00000002 0000000000000006 01 00000002 6162 0000000000000007 02 00000000",
     ),
     (
@@ -62,7 +62,7 @@ def appends(draw: st.DrawFn) -> m.Append:
     prev_term = draw(st.integers(0, 1 << 40))
     terms = sorted(draw(st.lists(st.integers(max(prev_term, 1), 1 << 41), max_size=20)))
     entries = [
-        Entry(prev_index + i, term, draw(st.binary(max_size=40)), draw(st.integers(1, 4))) for i, term in enumerate(terms, 1)
+        LogEntry(prev_index + i, term, draw(st.binary(max_size=40)), draw(st.integers(1, 4))) for i, term in enumerate(terms, 1)
     ]
     return m.Append(draw(st.integers(1 << 41, 1 << 50)), prev_index, prev_term, draw(number), draw(number), tuple(entries))
 
@@ -80,10 +80,10 @@ MESSAGES: st.SearchStrategy[Any] = st.one_of(
     st.builds(m.ImageOffer, positive, positive, number, positive, st.binary(min_size=1, max_size=64)),
     st.builds(m.ImagePull, number, positive, number, number),
     st.builds(m.ImagePiece, number, positive, number, number, st.binary(max_size=100)),
-    st.builds(m.Diverged, positive, positive),
+    st.builds(m.DivergenceNotice, positive, positive),
     st.builds(m.StateReport, positive, positive, st.binary(min_size=1, max_size=64)),
     st.builds(wire.Welcome, positive),
-    st.builds(wire.Refusal, st.text(min_size=1, max_size=32), st.text(min_size=1, max_size=100)),
+    st.builds(wire.PeerRefusal, st.text(min_size=1, max_size=32), st.text(min_size=1, max_size=100)),
     st.builds(wire.Ping, number),
     st.builds(wire.Pong, number),
 )
@@ -115,7 +115,9 @@ def test_a_hello_fits_before_the_handshake() -> None:
     )
     assert decode(encode(widest)) == widest
     assert len(encode(widest)) < wire.STRANGER_BYTES_MAX
-    assert len(encode(wire.Refusal("x" * 32, "\U0001f512" * wire.DETAIL_MAX))) > wire.STRANGER_BYTES_MAX  # so it is shortened
+    assert (
+        len(encode(wire.PeerRefusal("x" * 32, "\U0001f512" * wire.DETAIL_MAX))) > wire.STRANGER_BYTES_MAX
+    )  # so it is shortened
 
 
 @given(st.binary(max_size=300))
@@ -211,15 +213,15 @@ def test_a_million_empty_entries_are_refused_before_they_are_made() -> None:
     [
         m.PreVote(-1, 0, 0),
         m.PreVote(1 << 64, 0, 0),
-        m.Append(7, 5, 6, 0, 0, (Entry(7, 7, b""),)),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 7, b""), Entry(8, 7, b""))),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 8, b""),)),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 7, b"", 5),)),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 7, bytes(PAYLOAD_MAX + 1)),)),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 7, bytes(PAYLOAD_MAX)), Entry(7, 7, bytes(PAYLOAD_MAX)))),
-        m.Append(7, 5, 6, 0, 0, (Entry(6, 7, "text"),)),  # type: ignore[arg-type]
+        m.Append(7, 5, 6, 0, 0, (LogEntry(7, 7, b""),)),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, b""), LogEntry(8, 7, b""))),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 8, b""),)),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, b"", 5),)),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, bytes(PAYLOAD_MAX + 1)),)),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, bytes(PAYLOAD_MAX)), LogEntry(7, 7, bytes(PAYLOAD_MAX)))),
+        m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, "text"),)),  # type: ignore[arg-type]
         m.PreVoteReply(7, 1),  # type: ignore[arg-type]
-        wire.Refusal("\udcff", "x"),
+        wire.PeerRefusal("\udcff", "x"),
         "not a message",
     ],
     ids=lambda value: type(value).__name__,
@@ -230,7 +232,7 @@ def test_what_would_be_refused_is_not_sent(value: Any) -> None:
 
 
 def test_the_largest_entry_passes() -> None:
-    append = m.Append(7, 5, 6, 0, 0, (Entry(6, 7, bytes(PAYLOAD_MAX)),))
+    append = m.Append(7, 5, 6, 0, 0, (LogEntry(6, 7, bytes(PAYLOAD_MAX)),))
     assert decode(encode(append)) == append
 
 

@@ -23,14 +23,14 @@ from pysyncobj.transport import Transport
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
-from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, Port, Upstream
+from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, CallbackTransport, Upstream
 from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.wal import PAYLOAD_MAX
 from tests.raft.upstream_methods import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
 
 ROOT = Path(__file__).resolve().parents[2]
 CLASSES = {"SyncObj": SyncObj, "Journal": UpstreamJournal, "Transport": Transport}
-OURS = {"SyncObj": Upstream, "Journal": RaftLog, "Transport": Port}
+OURS = {"SyncObj": Upstream, "Journal": RaftLog, "Transport": CallbackTransport}
 OF_CLASS = {name: [row for row in PRIVATE if row.name.startswith(f"{name}.")] for name in CLASSES}
 
 

@@ -31,7 +31,7 @@ from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import BaseFile
 from keelfs.raft.log.identity import create
 from keelfs.raft.log.raft_log import _COMMAND_OF_KIND, RaftLog
-from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, LogEntry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.wal import Wal
 from keelfs.raft.membership import Membership, encode
@@ -73,13 +73,19 @@ def test_what_was_synced_is_there_again_with_its_kind(tmp_path: Path) -> None:
     """On the real file system."""
     raft_log = RaftLog.open(tmp_path, identity=IDENTITY, state_index=0)
     raft_log.save_vote(3, "n2")
-    entries = [Entry(1, 1, b"a"), Entry(2, 2, b"", NOOP), change(3, 2, "n1"), Entry(4, 3, b"m", MARKER), Entry(5, 3, b"b")]
+    entries = [
+        LogEntry(1, 1, b"a"),
+        LogEntry(2, 2, b"", NOOP),
+        change(3, 2, "n1"),
+        LogEntry(4, 3, b"m", MARKER),
+        LogEntry(5, 3, b"b"),
+    ]
     raft_log.append(entries)
     assert raft_log.dirty
     assert raft_log.durable_index == 0
     raft_log.sync()
     assert not raft_log.dirty
-    raft_log.append([Entry(6, 3, b"never synced")])
+    raft_log.append([LogEntry(6, 3, b"never synced")])
     raft_log.close()
     raft_log = RaftLog.open(tmp_path, identity=IDENTITY, state_index=5)
     assert contents(raft_log) == entries
@@ -123,11 +129,11 @@ def test_reads_outside_of_the_log_are_refused() -> None:
 def test_an_entry_that_does_not_belong_there_is_refused_and_leaves_nothing() -> None:
     raft_log = with_term(FaultyDisk(), 2)
     add(raft_log, entry(1, 2))
-    for wrong in (entry(3, 2), entry(2, 1), entry(2, 3), Entry(2, 2, b"\xff\xff", MEMBERSHIP), Entry(2, 2, b"", 9)):
+    for wrong in (entry(3, 2), entry(2, 1), entry(2, 3), LogEntry(2, 2, b"\xff\xff", MEMBERSHIP), LogEntry(2, 2, b"", 9)):
         with pytest.raises(ValueError):  # noqa: PT011 (each says it in its own words)
             raft_log.append([wrong])
     with pytest.raises(Refused):
-        raft_log.append([entry(2, 2), Entry(3, 2, bytes((16 << 20) + 1))])
+        raft_log.append([entry(2, 2), LogEntry(3, 2, bytes((16 << 20) + 1))])
     assert not raft_log.dirty
     add(raft_log, entry(2, 2))
     assert contents(raft_log) == [entry(1, 2), entry(2, 2)]
@@ -335,7 +341,7 @@ def test_another_nodes_directory_is_refused() -> None:
 def test_members_that_cannot_be_read_keep_the_node_down() -> None:
     disk = FaultyDisk()
     wal = Wal.open(f"{DIRECTORY}/wal", OPTIONS.wal, disk=disk, owner=IDENTITY.owner, housekeeper=InlineHousekeeper())
-    wal.append([entry(1), Entry(2, 1, b"\xff\xff", MEMBERSHIP)])
+    wal.append([entry(1), LogEntry(2, 1, b"\xff\xff", MEMBERSHIP)])
     wal.sync()
     wal.close()
     with pytest.raises(LogCorrupt, match="members in entry 2"):

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from raft_log_harness import DIRECTORY, membership
 
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
-from keelfs.raft.log.base import FILE_NAME, Base, BaseFile, Installation
+from keelfs.raft.log.base import FILE_NAME, BaseFile, Installation, LogBase
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.membership import ADDRESS_MAX, MEMBERS_MAX, Member, Membership
 
 PATH = f"{DIRECTORY}/{FILE_NAME}"
 INDEXES = st.integers(0, 2**63)
-FULL = Base(membership("n1", index=4), Installation(90, 3, membership("n1", "n2", index=80)))
+FULL = LogBase(membership("n1", index=4), Installation(90, 3, membership("n1", "n2", index=80)))
 
 
 def opened(disk: FaultyDisk) -> BaseFile:
@@ -43,8 +43,8 @@ def members_of() -> st.SearchStrategy[Membership]:
 @given(members_of(), st.none() | st.builds(Installation, st.integers(1, 2**63), INDEXES, members_of()))
 def test_what_was_saved_is_read_again(now: Membership, pending: Installation | None) -> None:
     disk = FaultyDisk()
-    opened(disk).save(Base(now, pending))
-    assert opened(disk.killed()).value == Base(now, pending)
+    opened(disk).save(LogBase(now, pending))
+    assert opened(disk.killed()).value == LogBase(now, pending)
 
 
 def test_the_largest_membership_fits() -> None:
@@ -53,16 +53,16 @@ def test_the_largest_membership_fits() -> None:
     most = Membership(
         tuple(Member(f"n{n}" + "x" * 30, str(uuid.UUID(int=n)), address, address, address) for n in range(MEMBERS_MAX)), 7
     )
-    opened(disk).save(Base(most, Installation(9, 9, most)))
-    assert opened(disk.killed()).value == Base(most, Installation(9, 9, most))
+    opened(disk).save(LogBase(most, Installation(9, 9, most)))
+    assert opened(disk.killed()).value == LogBase(most, Installation(9, 9, most))
 
 
 def test_there_is_none_in_a_directory_that_is_no_clusters() -> None:
     disk = FaultyDisk()
     file = opened(disk)
-    assert (file.exists, file.value) == (False, Base())
+    assert (file.exists, file.value) == (False, LogBase())
     assert PATH not in disk.names
-    file.save(Base())
+    file.save(LogBase())
     assert opened(disk).exists
 
 
@@ -85,7 +85,7 @@ def test_damage_anywhere_is_refused() -> None:
 
 def test_what_was_read_stays_after_a_kill_and_a_power_loss() -> None:
     """Entries are trimmed because the file has what they say, so it must not go back to what it was."""
-    later = Base(membership("n1", "n2", index=20))
+    later = LogBase(membership("n1", "n2", index=20))
     seen = set()
     for at in range(1, 5):
         disk = FaultyDisk()
@@ -109,7 +109,7 @@ def test_members_without_space_are_refused_and_tried_again() -> None:
     disk.plan(2, Fault.NO_SPACE)
     with pytest.raises(Refused):
         file.save(FULL)
-    assert file.value == Base()
+    assert file.value == LogBase()
     file.save(FULL)
     assert file.value == opened(disk.killed()).value == FULL
 
@@ -121,4 +121,4 @@ def test_after_another_failure_nothing_is_saved_any_more() -> None:
     for _ in range(2):
         with pytest.raises(Stopped):
             file.save(FULL)
-    assert file.value == Base()
+    assert file.value == LogBase()

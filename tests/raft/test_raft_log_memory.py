@@ -6,15 +6,15 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from keelfs.raft.log.record import Entry, record_size
+from keelfs.raft.log.record import LogEntry, record_size
 from keelfs.raft.log.tail import Tail
-from keelfs.raft.log.terms import Terms
+from keelfs.raft.log.terms import TermIndex
 
 BOUND = 3000
 
 
-def entry(index: int, size: int) -> Entry:
-    return Entry(index, 1, bytes(size))
+def entry(index: int, size: int) -> LogEntry:
+    return LogEntry(index, 1, bytes(size))
 
 
 STEPS = st.lists(
@@ -30,7 +30,7 @@ STEPS = st.lists(
 @given(STEPS, st.integers(0, 2000))
 @example([("append", [0] * 11 + [900]), ("truncate", 8)], 0)  # what was cut off at the front stayed, and was most of it
 def test_the_tail_holds_the_newest_entries_that_fit(steps: list[tuple[str, object]], bytes_max: int) -> None:
-    tail, model, base = Tail(BOUND, 1), list[Entry](), 0
+    tail, model, base = Tail(BOUND, 1), list[LogEntry](), 0
     for step, value in steps:
         last = base + len(model)
         if step == "append":
@@ -69,7 +69,7 @@ def test_the_tail_keeps_what_it_can() -> None:
 
 @given(st.lists(st.integers(0, 2), max_size=40), st.integers(0, 5), st.data())
 def test_terms_are_those_of_the_entries(rises: list[int], base: int, data: st.DataObject) -> None:
-    terms, model = Terms(base, 3), [3]
+    terms, model = TermIndex(base, 3), [3]
     for index, rise in enumerate(rises, base + 1):
         model.append(model[-1] + max(rise - 1, 0))
         terms.append(index, model[-1])

@@ -27,7 +27,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.errors import Refused, Stopped
 from keelfs.raft.log.base import Installation
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import MEMBERSHIP, NOOP, Entry
+from keelfs.raft.log.record import MEMBERSHIP, NOOP, LogEntry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import WalOptions
 from keelfs.raft.membership import Membership
@@ -44,7 +44,7 @@ class Model:
     start: int = 0  # the log began after this entry,
     start_term: int = 0
     start_members: Membership = NOBODY
-    history: tuple[Entry, ...] = ()  # what followed, trimmed entries included
+    history: tuple[LogEntry, ...] = ()  # what followed, trimmed entries included
     durable: int = 0
     trimmed: int = 0  # the log may begin anywhere up to here
     term: int = 0
@@ -85,7 +85,7 @@ class Model:
         if not self.start <= base <= max(self.start, self.trimmed):
             return f"it begins after {base}"
         held = self.history[base - self.start :]
-        found: list[Entry] = []
+        found: list[LogEntry] = []
         while more := raft_log.entries(base + 1 + len(found), 300):
             found += more
         if tuple(found) != held:
@@ -175,7 +175,7 @@ class RaftLogMachine(RuleBasedStateMachine):
             if kind == "data":
                 batch.append(entry(index, term, size))
             elif kind == "no-op":
-                batch.append(Entry(index, term, b"", NOOP))
+                batch.append(LogEntry(index, term, b"", NOOP))
             else:
                 batch.append(change(index, term, *NAMES[:count]))
         self.raft_log.append(batch)

@@ -6,7 +6,7 @@ import pytest
 from faulty_disk import FaultyDisk
 from node_harness import Lab, leading
 
-from keelfs.raft.consensus.messages import Diverged, StateReport
+from keelfs.raft.consensus.messages import DivergenceNotice, StateReport
 from keelfs.raft.consensus.state_reports import KEPT, StateReports
 from keelfs.raft.errors import LogCorrupt, StateWrong
 from keelfs.raft.offline import diverged
@@ -72,9 +72,11 @@ def test_the_leader_stops_who_is_outside_of_the_majority_whoever_reports_first()
     lab = leader()
     lab.receive("n2", StateReport(lab.node.term, 2, b"wrong"))
     lab.receive("n3", StateReport(lab.node.term, 2, b"right"))
-    assert lab.all(Diverged) == []
+    assert lab.all(DivergenceNotice) == []
     lab.node.report_state(2, b"right")
-    assert [(name, message) for name, message in lab.sent if isinstance(message, Diverged)] == [("n2", Diverged(2, 2))]
+    assert [(name, message) for name, message in lab.sent if isinstance(message, DivergenceNotice)] == [
+        ("n2", DivergenceNotice(2, 2))
+    ]
     assert not lab.told.halts
 
 

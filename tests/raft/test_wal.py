@@ -11,7 +11,7 @@ from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.record import PAYLOAD_MAX, Entry, record_size
+from keelfs.raft.log.record import PAYLOAD_MAX, LogEntry, record_size
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import Wal, WalOptions
 
@@ -23,11 +23,11 @@ def opened(disk: FaultyDisk, options: WalOptions = SMALL, owner: bytes = bytes(1
     return Wal.open(DIRECTORY, options, disk=disk, owner=owner, housekeeper=InlineHousekeeper())
 
 
-def entry(index: int, term: int = 1, size: int = 40) -> Entry:
-    return Entry(index, term, (b"%d/%d." % (index, term) * size)[:size])
+def entry(index: int, term: int = 1, size: int = 40) -> LogEntry:
+    return LogEntry(index, term, (b"%d/%d." % (index, term) * size)[:size])
 
 
-def fill(wal: Wal, count: int, term: int = 1, size: int = 40) -> list[Entry]:
+def fill(wal: Wal, count: int, term: int = 1, size: int = 40) -> list[LogEntry]:
     """Append and sync one by one."""
     entries = [entry(index, term, size) for index in range(wal.last_index + 1, wal.last_index + 1 + count)]
     for each in entries:
@@ -36,7 +36,7 @@ def fill(wal: Wal, count: int, term: int = 1, size: int = 40) -> list[Entry]:
     return entries
 
 
-def contents(wal: Wal) -> list[Entry]:
+def contents(wal: Wal) -> list[LogEntry]:
     return wal.read(wal.first_index, wal.last_index) if wal.last_index >= wal.first_index else []
 
 
@@ -99,7 +99,7 @@ def test_entries_must_continue_the_log() -> None:
     with pytest.raises(ValueError, match="does not continue"):
         wal.append([entry(2)])
     with pytest.raises(Refused) as refused:
-        wal.append([Entry(1, 1, bytes(PAYLOAD_MAX + 1))])
+        wal.append([LogEntry(1, 1, bytes(PAYLOAD_MAX + 1))])
     assert refused.value.errno == errno.EFBIG
     assert wal.last_index == 0
 
@@ -108,7 +108,7 @@ def test_the_largest_entry_fits_whatever_the_segment_size() -> None:
     disk = FaultyDisk()
     wal = opened(disk)
     fill(wal, 1)
-    big = Entry(2, 1, bytes(range(256)) * (PAYLOAD_MAX // 256))
+    big = LogEntry(2, 1, bytes(range(256)) * (PAYLOAD_MAX // 256))
     wal.append([big])
     wal.sync()
     after = fill(wal, 1)

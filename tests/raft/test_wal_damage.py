@@ -9,20 +9,20 @@ from crc32c import crc32c
 from faulty_disk import FaultyDisk, InlineHousekeeper, MemoryFile
 
 from keelfs.raft.errors import LogCorrupt
-from keelfs.raft.log.record import HEADER_SIZE, Entry, encode_batch
+from keelfs.raft.log.record import HEADER_SIZE, LogEntry, encode_batch
 from keelfs.raft.log.segment import FIRST_RECORD, SegmentHeader
 from keelfs.raft.log.wal import Wal, WalOptions
 
 DIRECTORY = "/wal"
 OPTIONS = WalOptions(segment_bytes=FIRST_RECORD + 160, first_segment_bytes=FIRST_RECORD + 160)
-ENTRIES = [Entry(index, 1, b"payload %02d" % index * (index % 4)) for index in range(1, 11)]
+ENTRIES = [LogEntry(index, 1, b"payload %02d" % index * (index % 4)) for index in range(1, 11)]
 
 
 def opened(disk: FaultyDisk) -> Wal:
     return Wal.open(DIRECTORY, OPTIONS, disk=disk, housekeeper=InlineHousekeeper())
 
 
-def log_of(batches: Iterable[list[Entry]]) -> FaultyDisk:
+def log_of(batches: Iterable[list[LogEntry]]) -> FaultyDisk:
     disk = FaultyDisk()
     wal = opened(disk)
     for batch in batches:
@@ -43,11 +43,11 @@ def copy(disk: FaultyDisk) -> FaultyDisk:
     return twin
 
 
-def recovered(disk: FaultyDisk) -> list[Entry]:
+def recovered(disk: FaultyDisk) -> list[LogEntry]:
     """What is in the log; and it can be continued, and opened once more."""
     wal = opened(disk)
     entries = wal.read(1, wal.last_index) if wal.last_index else []
-    more = Entry(wal.last_index + 1, 2, b"after the repair")
+    more = LogEntry(wal.last_index + 1, 2, b"after the repair")
     wal.append([more])
     wal.sync()
     wal.close()
@@ -135,7 +135,7 @@ def test_zeroed_from_any_byte_of_the_last_records_gives_a_prefix() -> None:
 def test_a_flip_in_the_middle_of_the_last_batch_cuts_there_and_nothing_after_it_comes_back() -> None:
     """The batch was one write: pages of it may have landed in any order, so later records of it prove nothing. After the cut
     an entry of the same size takes the damaged one's place, and the records behind it must stay gone."""
-    first, batch = ENTRIES[:1], [Entry(index, 1, b"batch %d" % index) for index in range(2, 6)]
+    first, batch = ENTRIES[:1], [LogEntry(index, 1, b"batch %d" % index) for index in range(2, 6)]
     origin = log_of([first, batch])
     file = wal_files(origin)[-1]
     third = bytes(file.cached).index(batch[1].payload)
@@ -143,7 +143,7 @@ def test_a_flip_in_the_middle_of_the_last_batch_cuts_there_and_nothing_after_it_
         data[third] ^= 1
     wal = opened(origin)
     assert wal.read(1, wal.last_index) == [*first, batch[0]]
-    replacement = Entry(3, 1, b"other 3")
+    replacement = LogEntry(3, 1, b"other 3")
     assert len(replacement.payload) == len(batch[1].payload)
     wal.append([replacement])
     wal.sync()
@@ -188,9 +188,9 @@ def test_damage_after_opening_is_found_when_read() -> None:
 def test_a_record_in_a_payload_is_not_taken_for_one() -> None:
     """A payload may hold the bytes of a whole record, of this very segment, and be torn so that only they are whole."""
     tag = SegmentHeader(bytes(16), 1, 1, 0, False).tag
-    forged, _ = encode_batch(tag, [Entry(9, 1, b"never proposed")], 8)
-    disk = log_of([[Entry(1, 1, b"first")], [Entry(2, 1, forged)]])
-    assert recovered(copy(disk)) == [Entry(1, 1, b"first"), Entry(2, 1, forged)]
+    forged, _ = encode_batch(tag, [LogEntry(9, 1, b"never proposed")], 8)
+    disk = log_of([[LogEntry(1, 1, b"first")], [LogEntry(2, 1, forged)]])
+    assert recovered(copy(disk)) == [LogEntry(1, 1, b"first"), LogEntry(2, 1, forged)]
     file = wal_files(disk)[0]
     at = bytes(file.cached).index(forged)
     file.cached[at - 16] ^= 1

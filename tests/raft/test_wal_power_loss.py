@@ -14,7 +14,7 @@ import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper, PowerLoss
 
 from keelfs.raft.errors import Refused, Stopped
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 from keelfs.raft.log.segment import FIRST_RECORD
 from keelfs.raft.log.wal import Wal, WalOptions
 
@@ -27,8 +27,8 @@ STEPS = 25
 
 @dataclass
 class Model:
-    must: list[Entry] = field(default_factory=list)  # from index 1 (or after a reset from `start`), trimmed ones included
-    may: list[Entry] = field(default_factory=list)
+    must: list[LogEntry] = field(default_factory=list)  # from index 1 (or after a reset from `start`), trimmed ones included
+    may: list[LogEntry] = field(default_factory=list)
     trimmed: int = 0
     start: int = 0
 
@@ -64,7 +64,7 @@ class Life:
         rng, wal, model = self.rng, self.wal, self.model
         term = rng.randrange(1 << 30)
         sizes = [rng.choice((0, 5, 30, 300, 700)) for _ in range(rng.randint(1, 6))]
-        batch = [Entry(wal.last_index + 1 + i, term, rng.randbytes(size)) for i, size in enumerate(sizes)]
+        batch = [LogEntry(wal.last_index + 1 + i, term, rng.randbytes(size)) for i, size in enumerate(sizes)]
         model.may = batch
         wal.append(batch)
         try:

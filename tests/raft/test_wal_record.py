@@ -13,7 +13,7 @@ from keelfs.raft.log.record import (
     HEADER_SIZE,
     KINDS,
     MEMBERSHIP,
-    Entry,
+    LogEntry,
     encode_batch,
     header_at,
     payload_at,
@@ -26,15 +26,15 @@ TAGS = st.integers(1, 2**32 - 1)
 PAYLOADS = st.lists(st.binary(max_size=80), min_size=1, max_size=8)
 
 
-def decode(buffer: bytes, at: int, tag: int) -> Entry | None:
+def decode(buffer: bytes, at: int, tag: int) -> LogEntry | None:
     header = header_at(buffer, at, tag)
     payload = None if header is None else payload_at(buffer, at, tag, header)
-    return None if header is None or payload is None else Entry(header.index, header.term, payload, header.kind)
+    return None if header is None or payload is None else LogEntry(header.index, header.term, payload, header.kind)
 
 
 @given(TAGS, PAYLOADS, st.integers(0, 2**63), st.integers(0, 2**64 - 1), st.sampled_from(sorted(KINDS)))
 def test_a_batch_comes_back_as_it_was(tag: int, payloads: list[bytes], durable: int, term: int, kind: int) -> None:
-    entries = [Entry(durable + 1 + i, term, payload, kind) for i, payload in enumerate(payloads)]
+    entries = [LogEntry(durable + 1 + i, term, payload, kind) for i, payload in enumerate(payloads)]
     buffer, offsets = encode_batch(tag, entries, durable)
     assert [decode(buffer, at, tag) for at in offsets] == entries
     assert all(at % ALIGNMENT == 0 for at in offsets)
@@ -47,7 +47,7 @@ def test_a_batch_comes_back_as_it_was(tag: int, payloads: list[bytes], durable: 
 
 @given(TAGS, st.binary(max_size=40), st.data())
 def test_no_bit_flips_unnoticed(tag: int, payload: bytes, data: st.DataObject) -> None:
-    buffer, _ = encode_batch(tag, [Entry(7, 3, payload)], 6)
+    buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
     bit = data.draw(st.integers(0, len(buffer) * 8 - 1))
     damaged = bytearray(buffer)
     damaged[bit // 8] ^= 1 << bit % 8
@@ -56,7 +56,7 @@ def test_no_bit_flips_unnoticed(tag: int, payload: bytes, data: st.DataObject) -
 
 @given(TAGS, st.binary(max_size=40))
 def test_no_part_of_a_record_is_one(tag: int, payload: bytes) -> None:
-    buffer, _ = encode_batch(tag, [Entry(7, 3, payload)], 6)
+    buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
     assert [decode(buffer[:size], 0, tag) for size in range(len(buffer))] == [None] * len(buffer)
 
 
@@ -65,7 +65,7 @@ def test_a_record_of_another_segment_is_none_of_ours(tag: int, other: int, paylo
     """Neither as it is, nor with the tag in front changed: the tag seeds the checksum too."""
     if tag == other:
         return
-    buffer, _ = encode_batch(tag, [Entry(7, 3, payload)], 6)
+    buffer, _ = encode_batch(tag, [LogEntry(7, 3, payload)], 6)
     assert decode(buffer, 0, other) is None
     assert decode(other.to_bytes(4, "little") + buffer[4:], 0, other) is None
 
@@ -75,7 +75,7 @@ def test_zeros_are_no_record() -> None:
 
 
 def test_a_length_beyond_the_limit_is_refused_before_anything_is_read() -> None:
-    buffer, _ = encode_batch(5, [Entry(1, 1, b"x")], 0)
+    buffer, _ = encode_batch(5, [LogEntry(1, 1, b"x")], 0)
     huge = buffer[:8] + (2**32 - 1).to_bytes(4, "little") + buffer[12:]
     assert header_at(huge, 0, 5) is None
 
@@ -95,7 +95,7 @@ def test_the_bytes_of_a_command_are_those_that_the_first_version_wrote() -> None
     payload, tag = b"as ever", 0x12345678
     body = struct.pack("<IIQQ", len(payload), 1 << 24 | 2, 8, 3)
     crc = crc32c(payload, crc32c(body, tag))
-    buffer, offsets = encode_batch(tag, [Entry(8, 3, payload)], 6)
+    buffer, offsets = encode_batch(tag, [LogEntry(8, 3, payload)], 6)
     assert buffer == struct.pack("<II", tag, crc) + body + payload + b"\0"
     assert offsets == [0]
 
@@ -103,7 +103,7 @@ def test_the_bytes_of_a_command_are_those_that_the_first_version_wrote() -> None
 def test_a_kind_that_is_not_known_is_damage() -> None:
     tag = 5
     for kind in range(256):
-        buffer, _ = encode_batch(tag, [Entry(1, 1, b"x", kind)], 0)
+        buffer, _ = encode_batch(tag, [LogEntry(1, 1, b"x", kind)], 0)
         assert (header_at(buffer, 0, tag) is not None) == (kind in KINDS)
 
 
@@ -118,7 +118,7 @@ def test_a_run_ends_where_the_first_record_is_not_whole(
     term, entries = 5, []
     for index, (rise, payload, kind) in enumerate(batch, durable + 1):
         term += rise
-        entries.append(Entry(index, term, payload, kind))
+        entries.append(LogEntry(index, term, payload, kind))
     buffer, offsets = encode_batch(tag, entries, durable)
     damaged = bytearray(buffer)
     if data.draw(st.booleans()):
@@ -138,6 +138,6 @@ def test_a_run_ends_where_the_first_record_is_not_whole(
 
 
 def test_a_run_begins_with_the_index_that_is_expected() -> None:
-    buffer, _ = encode_batch(5, [Entry(7, 1, b"x"), Entry(8, 1, b"y")], 6)
+    buffer, _ = encode_batch(5, [LogEntry(7, 1, b"x"), LogEntry(8, 1, b"y")], 6)
     assert run_of_records(buffer, 5, 6, 9, 1).offsets == run_of_records(buffer, 5, 8, 9, 1).offsets == []
     assert run_of_records(buffer, 5, 7, 9, 1).offsets == [0, 40]

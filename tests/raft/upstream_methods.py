@@ -43,7 +43,7 @@ class Private(NamedTuple):
 
 _FILES: Final = {
     "RaftLog": "raft/log/raft_log.py",
-    "Port": "raft/consensus/upstream.py",
+    "CallbackTransport": "raft/consensus/upstream.py",
     "RaftNode": "raft/consensus/node.py",
     "Replication": "raft/consensus/replication.py",
     "Upstream": "raft/consensus/upstream.py",
@@ -122,18 +122,20 @@ PRIVATE: Final = (
     Private("Journal.getCurrentTerm", "replaced", "RaftLog.getCurrentTerm", ("E8",), "figure 2", "12b7374edf03a519"),
     Private("Journal.getVotedForNodeId", "replaced", "RaftLog.getVotedForNodeId", ("E8",), "figure 2", "3e9167db2b79ddef"),
     Private("Journal.onOneSecondTimer", "replaced", "RaftLog.onOneSecondTimer", ("E9",), "", "956d7004c2a7813e"),
-    Private("Transport.__init__", "kept", "Port.__init__", (), "", "f9672d42247cf45e"),
-    Private("Transport.setOnMessageReceivedCallback", "kept", "Port.__init__", (), "", "0ebce7aacf0b7beb"),
-    Private("Transport.setOnNodeConnectedCallback", "kept", "Port.__init__", (), "", "906d4bea2cc57b0c"),
-    Private("Transport.setOnNodeDisconnectedCallback", "kept", "Port.__init__", (), "", "813604e391d0b744"),
-    Private("Transport.setOnReadonlyNodeConnectedCallback", "kept", "Port.__init__", (), "", "c409540a11810b7d"),
-    Private("Transport.setOnReadonlyNodeDisconnectedCallback", "kept", "Port.__init__", (), "", "cbd89eeb5d53d9db"),
-    Private("Transport.setOnUtilityMessageCallback", "kept", "Port.__init__", (), "", "9d429192a2b5a95f"),
-    Private("Transport.ready", "replaced", "Port", (), "", "114b2eadcd8046fd"),
-    Private("Transport.send", "replaced", "Port.send", ("E15",), "", "26b61d8b1bea09be"),
-    Private("Transport.addNode", "replaced", "Port.addNode", ("E10", "E15"), "", "940f94054cad20b9"),
-    Private("Transport.dropNode", "replaced", "Port.addNode", ("E10", "E15"), "", "d5ece800deaf8c6c"),
-    Private("Transport.destroy", "replaced", "Port.destroy", (), "", "71730dc1afe26f0f"),
+    Private("Transport.__init__", "kept", "CallbackTransport.__init__", (), "", "f9672d42247cf45e"),
+    Private("Transport.setOnMessageReceivedCallback", "kept", "CallbackTransport.__init__", (), "", "0ebce7aacf0b7beb"),
+    Private("Transport.setOnNodeConnectedCallback", "kept", "CallbackTransport.__init__", (), "", "906d4bea2cc57b0c"),
+    Private("Transport.setOnNodeDisconnectedCallback", "kept", "CallbackTransport.__init__", (), "", "813604e391d0b744"),
+    Private("Transport.setOnReadonlyNodeConnectedCallback", "kept", "CallbackTransport.__init__", (), "", "c409540a11810b7d"),
+    Private(
+        "Transport.setOnReadonlyNodeDisconnectedCallback", "kept", "CallbackTransport.__init__", (), "", "cbd89eeb5d53d9db"
+    ),
+    Private("Transport.setOnUtilityMessageCallback", "kept", "CallbackTransport.__init__", (), "", "9d429192a2b5a95f"),
+    Private("Transport.ready", "replaced", "CallbackTransport", (), "", "114b2eadcd8046fd"),
+    Private("Transport.send", "replaced", "CallbackTransport.send", ("E15",), "", "26b61d8b1bea09be"),
+    Private("Transport.addNode", "replaced", "CallbackTransport.addNode", ("E10", "E15"), "", "940f94054cad20b9"),
+    Private("Transport.dropNode", "replaced", "CallbackTransport.addNode", ("E10", "E15"), "", "d5ece800deaf8c6c"),
+    Private("Transport.destroy", "replaced", "CallbackTransport.destroy", (), "", "71730dc1afe26f0f"),
 )
 
 #: Fields of SyncObj to which upstream.py gives readable names. The kept methods only move these.

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin_client import AdminClient
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.cluster import catalog
 from keelfs.protos import admin_pb2
@@ -78,7 +78,7 @@ class Groups:
     async def mounted(self, volume: str, *, at: int = 1, name: str = "admin") -> AsyncIterator[MetaClient]:
         """A session of a client that knows only the address of one group."""
         url = VolumeUrl.parse(f"keel://{self.listen(at)}/{volume}")
-        meta = await MetaClient.connect(url, "test", access=Access(self.tls(name).context()))
+        meta = await MetaClient.connect(url, "test", access=ConnectionSecurity(self.tls(name).context()))
         try:
             yield meta
         finally:

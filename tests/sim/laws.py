@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 from keelfs.raft.membership import Membership
 from tests.sim.kv import Command, Value
 from tests.sim.world import Violation
@@ -40,7 +40,7 @@ class Shadow:
 class Laws:
     leaders: dict[int, str] = field(default_factory=dict)  # by term
     entries: dict[tuple[int, int], tuple[int, int, bytes]] = field(default_factory=dict)  # term before, kind, payload
-    committed: dict[int, Entry] = field(default_factory=dict)
+    committed: dict[int, LogEntry] = field(default_factory=dict)
     committed_in: list[tuple[int, int]] = field(default_factory=list)  # (index, the term that committed it), in time's order
     digests: dict[int, bytes] = field(default_factory=dict)
     effects: dict[tuple[int, int], tuple[int, Value]] = field(default_factory=dict)  # of (session, seq): index and answer
@@ -49,7 +49,7 @@ class Laws:
 
     # -- logs ----------------------------------------------------------------------------------------------------------------
 
-    def appended(self, name: str, term_before: int, entry: Entry) -> None:
+    def appended(self, name: str, term_before: int, entry: LogEntry) -> None:
         content = (term_before, entry.kind, entry.payload)
         known = self.entries.setdefault((entry.index, entry.term), content)
         if known != content:
@@ -100,7 +100,7 @@ class Laws:
 
     # -- commits and states --------------------------------------------------------------------------------------------------
 
-    def commits(self, name: str, term: int, in_force: Sequence[Membership], entry: Entry) -> None:
+    def commits(self, name: str, term: int, in_force: Sequence[Membership], entry: LogEntry) -> None:
         """`in_force`: the memberships by one of which it must be committed."""
         known = self.committed.get(entry.index)
         if known is not None:
@@ -119,10 +119,10 @@ class Laws:
         self.committed[entry.index] = entry
         self.committed_in.append((entry.index, term))
 
-    def _is_safe(self, entry: Entry, membership: Membership) -> bool:
+    def _is_safe(self, entry: LogEntry, membership: Membership) -> bool:
         return sum(self._has(voter, entry) for voter in membership.voters) >= membership.quorum
 
-    def _has(self, voter: str, entry: Entry) -> bool:
+    def _has(self, voter: str, entry: LogEntry) -> bool:
         shadows = [self.shadows[voter]] if voter in self.shadows else []
         shadows += [shadow for name, shadow in self.lost if name == voter]
         return any(shadow.holds(entry.index, entry.term) for shadow in shadows)

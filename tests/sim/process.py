@@ -17,7 +17,7 @@ from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append, AppendReply
 from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import ReplicationError, Stopped
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.record import DATA
 from keelfs.raft.peer.peer_admission import Circumstances, belongs, judge, memory_of
 from keelfs.raft.peer.peer_book import PeerBook
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from keelfs.raft.consensus.messages import Message
-    from keelfs.raft.log.record import Entry
+    from keelfs.raft.log.record import LogEntry
     from keelfs.raft.membership import Membership
     from tests.sim.seat import Seat
 
@@ -58,7 +58,7 @@ class Process:
             DIRECTORY,
             setting.tuning.raft_log,
             disk=seat.disk,
-            identity=Identity(CLUSTER_ID, seat.incarnation),
+            identity=NodeIdentity(CLUSTER_ID, seat.incarnation),
             state_index=self.machine.index,
             housekeeper=InlineHousekeeper(),
         )
@@ -67,7 +67,7 @@ class Process:
         self._inbox: list[Callable[[], None]] = []
         self._stepping = False
         self._tick_at = NEVER
-        self._to_apply: list[tuple[Entry, Attempt | None]] = []
+        self._to_apply: list[tuple[LogEntry, Attempt | None]] = []
         self._applying = False
         self._readers: list[tuple[int, Attempt]] = []
         self._capturing = False
@@ -219,7 +219,7 @@ class Process:
 
     # -- NodeEvents ----------------------------------------------------------------------------------------------------------
 
-    def committed(self, entries: Sequence[tuple[Entry, object | None]]) -> None:
+    def committed(self, entries: Sequence[tuple[LogEntry, object | None]]) -> None:
         in_force = (self.raft_log.membership, self.raft_log.membership_at(entries[0][0].index))
         for entry, token in entries:
             self.laws.commits(self.name, self.node.term, in_force, entry)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from keelfs.raft.consensus.node import ImageMeta
 from keelfs.raft.errors import LogCorrupt, ReplicationError
-from keelfs.raft.log.base import Base, BaseFile
+from keelfs.raft.log.base import BaseFile, LogBase
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.membership import Member, Membership
 from keelfs.raft.offline.founding import join_cluster
@@ -55,7 +55,7 @@ class Seat:
         """An empty directory becomes one of the first nodes of a cluster, or, without members, one that is to join."""
         join_cluster(self.disk, DIRECTORY, CLUSTER_ID, lambda: uuid.UUID(self.incarnation))
         if membership.members:
-            BaseFile(self.disk, DIRECTORY, Reserve(self.disk, DIRECTORY)).save(Base(membership))
+            BaseFile(self.disk, DIRECTORY, Reserve(self.disk, DIRECTORY)).save(LogBase(membership))
         self.setting.laws.new_disk(self.name)
 
     def replace_disk(self) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keelfs.raft.log.raft_log import RaftLog
-from keelfs.raft.log.record import Entry
+from keelfs.raft.log.record import LogEntry
 from keelfs.raft.membership import Membership
 from tests.sim.laws import Laws
 
@@ -21,7 +21,7 @@ class WatchedRaftLog(RaftLog):
         terms = {index: self.term_at(index) for index in range(self.base_index, self.last_index + 1)}
         laws.reopened(name, self.base_index, self._wal.durable_index, terms)
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[LogEntry]) -> None:
         before = self.last_term
         super().append(entries)
         for entry in entries:

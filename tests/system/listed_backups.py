@@ -17,7 +17,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
 from keelfs.admin.backup.source import in_store
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
 from keelfs.base.forked import silent
@@ -39,7 +39,7 @@ class _Followed(NamedTuple):
     """The latest state of a Raft group."""
 
     base: Base
-    replay: Replay
+    replay: ArchiveReplay
     objects: set[str]
 
 
@@ -81,12 +81,14 @@ class ListedBackups:
 
     def _follow(self, group: int) -> set[str]:
         """The objects that the group's latest state needs now."""
-        base, known = bases_for(self.archive, Target(group))[0], self._latest.get(group)
+        base, known = bases_for(self.archive, RecoveryTarget(group))[0], self._latest.get(group)
         if known is None or known.base != base:
             if known is not None:
                 self._latest.pop(group).replay.store.close()
             (directory := self._scratch / str(group)).mkdir(parents=True, exist_ok=True)
-            known = self._latest[group] = _Followed(base, Replay(self.archive, Target(group), directory, silent), set())
+            known = self._latest[group] = _Followed(
+                base, ArchiveReplay(self.archive, RecoveryTarget(group), directory, silent), set()
+            )
             known.replay.install([base])
         elif not known.replay.has_more():
             return known.objects
@@ -106,10 +108,10 @@ class ListedBackups:
 
     def _replayed(self, backup: Earlier) -> set[str]:
         """The objects that an earlier backup needs."""
-        target = Target(backup.group, backup)
+        target = RecoveryTarget(backup.group, backup)
         with (
             tempfile.TemporaryDirectory(dir=self._scratch) as directory,
-            Replay(self.archive, target, Path(directory), silent) as replay,
+            ArchiveReplay(self.archive, target, Path(directory), silent) as replay,
         ):
             replay.install(bases := bases_for(self.archive, target)[:1])
             replay.advance()

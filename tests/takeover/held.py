@@ -15,8 +15,8 @@ from pathlib import Path
 from keelfs.config.mounted import MountRecord
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
-from keelfs.fuseclient.takeover.slots import Damaged, Slots
-from keelfs.fuseclient.takeover.status import State, Status, read_status
+from keelfs.fuseclient.takeover.slots import DamagedRecords, Slots
+from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status
 from tests.cluster import Cluster
 from tests.takeover import mortal
 from tests.waiting import wait_for
@@ -40,8 +40,8 @@ class Held:
         self.path, self.state = cluster.home / name, cluster.home / f"{name}.state"
 
     @property
-    def status(self) -> Status:
-        return read_status(self.state) or Status()
+    def status(self) -> HolderStatus:
+        return read_status(self.state) or HolderStatus()
 
     @property
     def holder(self) -> int:
@@ -51,10 +51,12 @@ class Held:
 
     def serves(self, takeovers: int = 0) -> None:
         """Wait until a worker serves, after at least so many takeovers."""
-        wait_for(lambda: (status := self.status).state is State.SERVING and status.takeovers >= takeovers, "a worker to serve")
+        wait_for(
+            lambda: (status := self.status).state is HolderState.SERVING and status.takeovers >= takeovers, "a worker to serve"
+        )
 
     def waits_for_lock(self) -> bool:
-        with contextlib.suppress(Damaged), contextlib.closing(Slots(self.state / RECORDS_FILE)) as slots:  # it is in use
+        with contextlib.suppress(DamagedRecords), contextlib.closing(Slots(self.state / RECORDS_FILE)) as slots:  # it is in use
             found = {record.kind for record in slots.load()}
             return kinds.WAIT in found and kinds.CHANGE not in found
         return False
@@ -87,7 +89,7 @@ class Held:
         """Unmount cleanly. The holder may be another process than the one that the cluster has started."""
         self.serves()
         self.cluster.unmount(self.name)
-        wait_for(lambda: self.status.state is State.ENDED, "the holder to end")  # `keelfs umount` waits for the worker
+        wait_for(lambda: self.status.state is HolderState.ENDED, "the holder to end")  # `keelfs umount` waits for the worker
         assert "Traceback" not in self.cluster.log(self.name), self.cluster.log(self.name)[-4000:]
 
 

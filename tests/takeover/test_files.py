@@ -15,8 +15,8 @@ from keelfs.base.errors import ClientError
 from keelfs.fuseclient.takeover import descriptors, kinds, slots
 from keelfs.fuseclient.takeover.holder import Holder, HolderPlan
 from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
-from keelfs.fuseclient.takeover.slots import Damaged, Slots
-from keelfs.fuseclient.takeover.status import STATUS_FILE, State, Status, read_status, write_status
+from keelfs.fuseclient.takeover.slots import DamagedRecords, Slots
+from keelfs.fuseclient.takeover.status import STATUS_FILE, HolderState, HolderStatus, read_status, write_status
 
 
 def contents(path: Path) -> list[tuple[int, bytes, bytes]]:
@@ -54,7 +54,7 @@ def test_a_full_file_is_whole_again_when_the_missing_records_are_dropped(
         file.put(1, 1, b"kept")
         monkeypatch.setattr(os, "posix_fallocate", no_space)
         missing = file.put(2, 2, b"", bytes(5000))
-        with pytest.raises(Damaged, match="no room"):
+        with pytest.raises(DamagedRecords, match="no room"):
             contents(tmp_path / "j")
         file.drop(missing)
     assert contents(tmp_path / "j") == [(1, b"kept", b"")]
@@ -66,7 +66,7 @@ def test_a_changed_record_is_damage(tmp_path: Path, at: int) -> None:
         slot = file.put(1, 1, b"head", b"data")
     with (tmp_path / "j").open("r+b") as file:
         os.pwrite(file.fileno(), b"\x55", slot + at)
-    with pytest.raises(Damaged):
+    with pytest.raises(DamagedRecords):
         contents(tmp_path / "j")
 
 
@@ -103,7 +103,7 @@ def test_only_a_fuse_descriptor_is_fetched_and_no_link_is_followed(tmp_path: Pat
 
 
 def test_a_hostile_status_file_is_no_status(tmp_path: Path) -> None:
-    write_status(tmp_path, status := Status(State.SERVING, takeovers=2))
+    write_status(tmp_path, status := HolderStatus(HolderState.SERVING, takeovers=2))
     assert read_status(tmp_path) == status
     (path := tmp_path / STATUS_FILE).rename(tmp_path / "other")
     for make in (lambda: path.symlink_to("other"), lambda: os.mkfifo(path), lambda: path.write_text("[" * 100_000)):

@@ -30,7 +30,7 @@ from keelfs.config.settings import settings
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover import descriptors
 from keelfs.fuseclient.takeover.driver import TRIES_MAX
-from keelfs.fuseclient.takeover.status import State
+from keelfs.fuseclient.takeover.status import HolderState
 from tests.cluster import Cluster, Process
 from tests.takeover import mortal
 from tests.takeover.held import Held, Mortal, children, mounted
@@ -123,7 +123,7 @@ def test_the_worker_replaces_a_killed_holder(cluster: Cluster) -> None:
     holder = mount.holder
     os.kill(holder, signal.SIGTERM)
     wait_for(lambda: has_ended(holder), "the holder to end")
-    assert (mount.status.state, mount_table.mounted_at(str(mount.path))) == (State.ENDED, None)
+    assert (mount.status.state, mount_table.mounted_at(str(mount.path))) == (HolderState.ENDED, None)
 
 
 def test_other_commands_work_after_a_takeover(cluster: Cluster) -> None:
@@ -297,7 +297,7 @@ def test_unprivileged_holders_follow_each_other(node: Node) -> None:
         assert fd is not None
         os.close(fd)
         assert mount.status.takeovers >= 3
-    assert (last.wait(), mount.status.state) == (0, State.ENDED)
+    assert (last.wait(), mount.status.state) == (0, HolderState.ENDED)
 
 
 def test_the_state_of_an_earlier_mount_is_ignored(node: Node) -> None:

@@ -19,7 +19,7 @@ import pytest
 from keelfs.client.junctions.volumes import OPEN_MAX
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
-from keelfs.fuseclient.takeover.slots import Damaged, Record, Slots
+from keelfs.fuseclient.takeover.slots import DamagedRecords, SlotRecord, Slots
 from keelfs.protos.lease_times import CACHED_S
 from tests.cluster import Cluster
 from tests.fuse.test_fuse_junctions import errno_of, frozen
@@ -51,9 +51,9 @@ def is_locked(path: Path) -> bool:
         return errno_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
 
 
-def recorded(mount: Held) -> list[Record] | None:
+def recorded(mount: Held) -> list[SlotRecord] | None:
     """None if the worker has changed the records meanwhile."""
-    with suppress(Damaged), closing(Slots(mount.state / RECORDS_FILE)) as slots:
+    with suppress(DamagedRecords), closing(Slots(mount.state / RECORDS_FILE)) as slots:
         return slots.load()
     return None
 

@@ -12,7 +12,7 @@ import pytest
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import AttachedVolumes, Junction, Volume
+from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction
 from keelfs.client.operations import Caller
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.takeover import kinds
@@ -68,8 +68,8 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     reopen: Reopen, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(RecordedTree, "begin_serving", MagicMock())
-    tree, outer = tree_of(reopen()), Volume("outer")
-    outer.junction = Junction(attr_of(5), Volume("top"), outer)
+    tree, outer = tree_of(reopen()), AttachedVolume("outer")
+    outer.junction = Junction(attr_of(5), AttachedVolume("top"), outer)
     tree.junction(5, outer.junction)
     tree.junction(101, Junction(attr_of(101, parent=100), outer))
     top, client = MagicMock(), MagicMock(has_ended=False, close=AsyncMock())

@@ -18,16 +18,16 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.part import Part
 from keelfs.core.data import sources
 from keelfs.core.entry import SetVolume
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.http import Answer
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.http import HttpResponse
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.layout import Origin
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
 from keelfs.transfer.parallel import Threads, tasks
-from keelfs.transfer.report import FAILURES_KEPT, Outcome, Report, Skipped, TransferOptions
-from keelfs.transfer.tree import Tree
+from keelfs.transfer.report import FAILURES_KEPT, Outcome, Skipped, TransferOptions, TransferReport
+from keelfs.transfer.tree import TransferTree
 from tests.core.core_world import World
 
 
@@ -86,7 +86,7 @@ def test_sources_exclude_presigned_urls() -> None:
 
 
 def test_a_report_keeps_few_failures() -> None:
-    report = Report()
+    report = TransferReport()
     for number in range(1000):
         with report.attempt(str(number)):
             raise Skipped(f"why {number}")
@@ -121,17 +121,19 @@ def test_a_failed_task_cancels_the_others_and_frees_their_slots() -> None:
 @pytest.mark.parametrize(("seconds", "why"), [((5, 5), ""), ((5, 6), "was replaced"), ((0, 0), "no Last-Modified"), ((0,), "")])
 def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...], why: str) -> None:
     """`seconds`: the Last-Modified of each part, or 0 for none."""
-    size, tree, report = len(seconds), mock.create_autospec(Tree, instance=True), Report()
+    size, tree, report = len(seconds), mock.create_autospec(TransferTree, instance=True), TransferReport()
     answers = [
-        Answer(200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None)
+        HttpResponse(
+            200, {}, b"<ListBucketResult><Contents><Key>a</Key><Size>%d</Size></Contents></ListBucketResult>" % size, None
+        )
     ]
     for at, second in enumerate(seconds):
         headers = {"content-range": f"bytes {at}-{at}/{size}", "x-amz-meta-mtime": "1"}
         answers.append(
-            Answer(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
+            HttpResponse(206, headers | ({"last-modified": formatdate(second, usegmt=True)} if second else {}), b"x", None)
         )
     tree.find.return_value, tree.unnamed.return_value = None, nullcontext(mock.AsyncMock())
-    bucket = ForeignBucket(Bucket.of("s3://lake"))
+    bucket = ForeignBucket(BucketUrl.of("s3://lake"))
     bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
     with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):

@@ -30,8 +30,8 @@ from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning
 from keelfs.client.warmup.loaders import DiskLoader
 from keelfs.client.warmup.models import is_model
-from keelfs.client.warmup.requests import Action
-from keelfs.client.warmup.samples import MISSES_MIN, Survey
+from keelfs.client.warmup.requests import CacheAction
+from keelfs.client.warmup.samples import MISSES_MIN, DirectorySamples
 from keelfs.client.warmup.warmer import DiskWarmer
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.protos import meta_pb2 as pb
@@ -65,7 +65,7 @@ class Mount:
             assert sum(map(len, parts if isinstance(parts, list | tuple) else await parts)) == 100
 
     async def cached(self, ino: int = INO) -> int:
-        return (await self.warmer.act(Action.CHECK, ino, 0)).cached
+        return (await self.warmer.act(CacheAction.CHECK, ino, 0)).cached
 
     async def quiet(self) -> None:
         """Wait until no prefetch is under way."""
@@ -113,9 +113,9 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 async def test_a_pin_binds_other_mounts_of_the_cache(world: World) -> None:
     await world.write({INO: bytes(2 * BLOCK), INO + 1: bytes(8 * BLOCK)})
-    await world.mount(5 * BLOCK).warmer.act(Action.PIN, INO, 0)
+    await world.mount(5 * BLOCK).warmer.act(CacheAction.PIN, INO, 0)
     other = world.mount(5 * BLOCK)
-    await other.warmer.act(Action.FETCH, INO + 1, 0)
+    await other.warmer.act(CacheAction.FETCH, INO + 1, 0)
     assert other.cache.evictions
     assert other.cache.used <= 5 * BLOCK
     assert await other.cached() == 2 * BLOCK
@@ -126,23 +126,23 @@ async def test_a_shared_block_stays_until_its_last_pin_goes(world: World) -> Non
     await world.service.meta.change(pb.Request(copy_range=pb.CopyRange(ino=INO, ino2=INO + 1, length=BLOCK)))
     warmer = world.mount().warmer
     for ino in (INO, INO + 1):
-        await warmer.act(Action.PIN, ino, 0)
-    assert [(await warmer.act(Action.EVICT, ino, 0)).cached for ino in (INO, INO + 1)] == [BLOCK, 0]
+        await warmer.act(CacheAction.PIN, ino, 0)
+    assert [(await warmer.act(CacheAction.EVICT, ino, 0)).cached for ino in (INO, INO + 1)] == [BLOCK, 0]
 
 
 async def test_the_pins_of_removed_and_overwritten_data_give_way(world: World) -> None:
     await world.write(dict.fromkeys(range(INO, INO + 3), bytes(BLOCK)) | {INO + 3: bytes(2 * BLOCK)})
     mount = world.mount(4 * BLOCK)
     for ino in range(INO, INO + 3):
-        await mount.warmer.act(Action.PIN, ino, 0)
+        await mount.warmer.act(CacheAction.PIN, ino, 0)
     with pytest.raises(FsError) as caught:
-        await mount.warmer.act(Action.PIN, INO + 3, 0)
+        await mount.warmer.act(CacheAction.PIN, INO + 3, 0)
     assert caught.value.errno == requests.TOO_MANY_PINS
     await world.write({INO: os.urandom(BLOCK)})
     await world.service.meta.change(pb.Request(unlink=pb.Unlink(parent=ROOT, name=b"1")))
     await world.mount(root=ROOT + 100).warmer.sweep()  # a mount of another directory cannot judge them
     assert len(list((world.directory / "pins").rglob(f"{ROOT}_*_0"))) == 3
-    assert (await mount.warmer.act(Action.PIN, INO + 3, 0)).pinned == 2 * BLOCK
+    assert (await mount.warmer.act(CacheAction.PIN, INO + 3, 0)).pinned == 2 * BLOCK
     assert await mount.cached(INO + 2) == BLOCK
 
 
@@ -155,7 +155,7 @@ async def test_a_warm_up_says_why_it_fails(world: World, code: int) -> None:
         world.store.objects = {key: b"x" + data[1:] for key, data in world.store.objects.items()}
     mount = world.mount(free=1 if code == requests.NO_SPACE else 0)
     with pytest.raises(FsError) as caught:
-        await mount.warmer.act(Action.FETCH, INO, 0)
+        await mount.warmer.act(CacheAction.FETCH, INO, 0)
     assert caught.value.errno == code
     assert await mount.cached() == 0
 
@@ -164,15 +164,15 @@ async def test_pins_are_spread_over_the_disks(world: World) -> None:
     world.directories = (world.directory / "one", world.directory / "two")
     await world.write({INO: bytes(8 * BLOCK)})
     warmer = world.mount().warmer
-    answer = await warmer.act(Action.PIN, INO, 0)
+    answer = await warmer.act(CacheAction.PIN, INO, 0)
     assert answer.pinned == answer.cached == 8 * BLOCK
     for top in world.directories:
         assert {path.name for path in top.glob("pins/*/*/*/*/*/*")} == {path.name for path in top.glob("blocks/*/*/*/*/*/*")}
-    assert (await warmer.act(Action.EVICT, INO, 0)).changed == 8 * BLOCK
+    assert (await warmer.act(CacheAction.EVICT, INO, 0)).changed == 8 * BLOCK
 
 
-@pytest.mark.parametrize("action", [Action.FETCH, Action.PIN, Action.EVICT])
-async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: pytest.MonkeyPatch, action: Action) -> None:
+@pytest.mark.parametrize("action", [CacheAction.FETCH, CacheAction.PIN, CacheAction.EVICT])
+async def test_a_warm_up_says_that_the_disk_is_out(world: World, monkeypatch: pytest.MonkeyPatch, action: CacheAction) -> None:
     await world.write({INO: bytes(BLOCK)})
     monkeypatch.setattr(CacheDisk, "prepare", mock.Mock(side_effect=OSError(errno.EIO, "broken")))
     monkeypatch.setattr(CacheDisk, "probe", lambda _: False)
@@ -199,7 +199,7 @@ async def test_the_event_loop_never_touches_a_disk(world: World, monkeypatch: py
         await mount.cache.start()
         await mount.read(INO, *SCATTERED)
         await mount.quiet()
-        for action in (Action.FETCH, Action.PIN, Action.CHECK, Action.EVICT):
+        for action in (CacheAction.FETCH, CacheAction.PIN, CacheAction.CHECK, CacheAction.EVICT):
             await mount.warmer.act(action, INO, 0)
             await mount.warmer.sweep()
     assert on_loop == []
@@ -275,14 +275,14 @@ async def test_many_misses_in_a_directory_load_the_files_that_follow(world: Worl
     assert len(set(world.whole_gets())) == (40 if reads > MISSES_MIN else reads)
 
 
-def _survey(count: int) -> Survey:
-    survey = Survey(done=bytearray(count))
+def _survey(count: int) -> DirectorySamples:
+    survey = DirectorySamples(done=bytearray(count))
     survey.inodes.extend(range(count))
     survey.sizes.extend([10_000] * count)
     return survey
 
 
-def _misses(survey: Survey, order: list[int], *, any_order: bool) -> tuple[int, list[int]]:
+def _misses(survey: DirectorySamples, order: list[int], *, any_order: bool) -> tuple[int, list[int]]:
     misses, loaded = 0, []
     for ino in order:
         if not survey.done[ino]:

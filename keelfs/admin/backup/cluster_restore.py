@@ -25,8 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import FurtherGroups, Replay, Target
-from keelfs.admin.backup.source import Source, last_writer, why_outdated
+from keelfs.admin.backup.replay import ArchiveReplay, FurtherGroups, RecoveryTarget
+from keelfs.admin.backup.source import OpenedArchive, last_writer, why_outdated
 from keelfs.admin.backup.volume_restore import moved_store
 from keelfs.admin.node import group_directory, node_directory
 from keelfs.admin.node.node_directory import explained
@@ -63,7 +63,7 @@ _OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, 
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class ClusterRestoreOptions:
     """`node`: None for a single server. `group`: only this Raft group; 0 = all. `until_ns`: a time of day; 0 = the latest
     state. `force`: even if the old cluster may run, or a group has no backup."""
 
@@ -81,7 +81,7 @@ class Wanted:
 
 
 @dataclass(slots=True)
-class Restored:
+class RestoredCluster:
     """`wall_ns`: the time of day of the last change, by Raft group. `remarks`: what the user should know. `problems`: what is
     missing or does not work yet."""
 
@@ -108,19 +108,21 @@ class _Data:
     trouble: str = ""
 
 
-def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
+def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
     """Raises ClientError and ObjectStoreError."""
-    archive, done = source.archive, Restored()
+    archive, done = source.archive, RestoredCluster()
     if not wanted.force:
         _require_abandoned(source, wanted)
     _prepare(wanted)
     with contextlib.ExitStack() as stack:
-        replays, directories, stores = dict[int, Replay](), dict[int, Path](), _Stores(stack)
+        replays, directories, stores = dict[int, ArchiveReplay](), dict[int, Path](), _Stores(stack)
 
-        def rebuild(group: int) -> Replay:
+        def rebuild(group: int) -> ArchiveReplay:
             directories[group] = directory = _begin_group(wanted.data, group)
             archive.create()  # its record may be lost. And credentials that only read must fail now, not after the replay
-            replays[group] = stack.enter_context(Replay(archive, Target(group, None, wanted.until_ns), directory, progress))
+            replays[group] = stack.enter_context(
+                ArchiveReplay(archive, RecoveryTarget(group, None, wanted.until_ns), directory, progress)
+            )
             replays[group].run()
             done.wall_ns[group] = replays[group].wall_ns
             return replays[group]
@@ -164,7 +166,7 @@ def restore(source: Source, wanted: Wanted, progress: Progress) -> Restored:
     return done
 
 
-def _require_abandoned(source: Source, wanted: Wanted) -> None:
+def _require_abandoned(source: OpenedArchive, wanted: ClusterRestoreOptions) -> None:
     archive = source.archive
     if why := why_outdated(archive):
         raise ClientError(f"{why}. Restore those, or add --force")
@@ -174,7 +176,9 @@ def _require_abandoned(source: Source, wanted: Wanted) -> None:
             raise ClientError(f"the cluster of these backups still runs, at {address}. {_INSTEAD}")
 
 
-def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_Data], stores: _Stores) -> None:
+def _require_stopped(
+    wanted: ClusterRestoreOptions, replays: Sequence[ArchiveReplay], data: Sequence[_Data], stores: _Stores
+) -> None:
     if not wanted.until_ns and any(one.has_more() for one in replays):
         raise ClientError(f"the backups have grown during the restore, so their cluster still runs. {_INSTEAD}")
     own = {node_directory.cluster_id(group_directory.path(wanted.data, group)) for group in _groups_of(replays)}
@@ -189,11 +193,11 @@ def _require_stopped(wanted: Wanted, replays: Sequence[Replay], data: Sequence[_
             raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({why}). {_INSTEAD}")
 
 
-def _groups_of(replays: Sequence[Replay]) -> list[int]:
+def _groups_of(replays: Sequence[ArchiveReplay]) -> list[int]:
     return [catalog.own_group(one.store) for one in replays]
 
 
-def _prepare(wanted: Wanted) -> None:
+def _prepare(wanted: ClusterRestoreOptions) -> None:
     """Refuse a data directory that is in use, and clear what an interrupted restore has left."""
     data = wanted.data
     if wanted.node is not None:
@@ -221,7 +225,7 @@ def _begin_group(data: Path, group: int) -> Path:
     return directory
 
 
-def _require_same_kind(wanted: Wanted) -> None:
+def _require_same_kind(wanted: ClusterRestoreOptions) -> None:
     """The groups in a data directory are all a node's, or all a single server's."""
     for group in {FIRST, *group_directory.further(wanted.data)} - {wanted.group}:
         other = group_directory.path(wanted.data, group)
@@ -246,11 +250,11 @@ class _Stores:
         return self._opened[url]
 
 
-def _volumes(replay: Replay) -> Iterator[Volume]:
+def _volumes(replay: ArchiveReplay) -> Iterator[Volume]:
     return (one for one in reads.volumes(replay.store) if one.is_live and not catalog.is_outdated(replay.store, one.id))
 
 
-def _moved_away(source: Source, group: int) -> set[str]:
+def _moved_away(source: OpenedArchive, group: int) -> set[str]:
     """The uuids of the volumes that only other Raft groups have by now. An older state of this one must not adopt them."""
     latest, _ = source.archive.volumes()
     return {one.uuid for one in latest} - {one.uuid for one in latest if one.group == group}
@@ -260,7 +264,7 @@ def _settings(volume: Volume) -> VolumeSettings:
     return VolumeSettings.parse(volume.settings_json)
 
 
-def _data_of(source: Source, replay: Replay, volume: Volume, stores: _Stores) -> _Data:
+def _data_of(source: OpenedArchive, replay: ArchiveReplay, volume: Volume, stores: _Stores) -> _Data:
     settings, moved = _settings(volume), moved_store(source, replay.store, volume)
     url = moved or settings.store_url
     if url not in stores.failed:  # thousands of volumes must not each wait for it
@@ -272,7 +276,7 @@ def _data_of(source: Source, replay: Replay, volume: Volume, stores: _Stores) ->
     return _Data(volume, url, bool(moved), {}, stores.failed[url])
 
 
-def _changes(source: Source, replay: Replay, data: Sequence[_Data]) -> list[ops.Op]:
+def _changes(source: OpenedArchive, replay: ArchiveReplay, data: Sequence[_Data]) -> list[ops.Op]:
     """The operations of step 4."""
     used = [min(owner.next_slice, forks.FLOOR_MAX) for one in data for owner in one.owners.values() if owner is not None]
     ahead = max(max(used, default=0) - numbers.counter(replay.store, keys.NEXT_SLICE), 0)  # of an earlier restore
@@ -288,7 +292,7 @@ def _changes(source: Source, replay: Replay, data: Sequence[_Data]) -> list[ops.
     return changes
 
 
-def _register_groups(wanted: Wanted, first: Replay, further: FurtherGroups) -> list[ops.Op]:
+def _register_groups(wanted: ClusterRestoreOptions, first: ArchiveReplay, further: FurtherGroups) -> list[ops.Op]:
     """Make the catalog agree with the restored groups. Those without a backup begin empty, on this node."""
     known, founder = {one.number for one in catalog.groups(first.store)}, node_directory.node_id(wanted.data)
     changes: list[ops.Op] = [ops.SetGroup(number, (), founder, draining=False) for number in further.missing]
@@ -297,7 +301,7 @@ def _register_groups(wanted: Wanted, first: Replay, further: FurtherGroups) -> l
     return changes + [ops.SetGroup(one, (), "", draining=False) for one in further.restored if one not in known]
 
 
-async def _log(directory: Path, replay: Replay, changes: Sequence[ops.Op], done: Restored) -> None:
+async def _log(directory: Path, replay: ArchiveReplay, changes: Sequence[ops.Op], done: RestoredCluster) -> None:
     store = replay.store
     with explained(directory):
         replicator = LocalReplicator(directory, Applier(store))
@@ -318,7 +322,12 @@ def _has_its_records(data: _Data) -> bool:
 
 
 def _take_ownership(
-    wanted: Wanted, directory: Path, replay: Replay, data: Sequence[_Data], stores: _Stores, done: Restored
+    wanted: ClusterRestoreOptions,
+    directory: Path,
+    replay: ArchiveReplay,
+    data: Sequence[_Data],
+    stores: _Stores,
+    done: RestoredCluster,
 ) -> None:
     node = wanted.node and group_directory.settings(wanted.node, catalog.own_group(replay.store))
     owner = Owner(

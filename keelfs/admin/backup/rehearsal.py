@@ -16,11 +16,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from keelfs.admin.backup.replay import Replay, Target, bases_for
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget, bases_for
 from keelfs.admin.backup.source import why_outdated
 from keelfs.admin.fsck import run as fsck
 from keelfs.admin.fsck.findings import Findings
-from keelfs.admin.fsck.source import LiveCluster, View
+from keelfs.admin.fsck.source import LiveCluster, MetadataView
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
@@ -62,12 +62,12 @@ class Rehearsed:
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
     """`live`: the client of that group, if the cluster runs. Raises ClientError and ObjectStoreError if there is no result."""
-    found, target = Rehearsed(group), Target(group)
+    found, target = Rehearsed(group), RecoveryTarget(group)
     if live is not None:
         live.flush_backups()
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-verify-") as directory,
-        Replay(archive, target, Path(directory), progress) as replay,
+        ArchiveReplay(archive, target, Path(directory), progress) as replay,
     ):
         try:
             bases = bases_for(archive, target)  # first, so that they are older than all marks
@@ -124,7 +124,7 @@ class _Comparison:
 
 
 class _Restored:
-    """Implements fsck's Source."""
+    """Implements fsck's StateSource."""
 
     is_current = True
 
@@ -133,8 +133,8 @@ class _Restored:
         self._live = live
 
     @contextlib.contextmanager
-    def view(self, progress: Progress) -> Iterator[View]:
-        yield View(self._store, self._store.index_applied)
+    def view(self, progress: Progress) -> Iterator[MetadataView]:
+        yield MetadataView(self._store, self._store.index_applied)
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         return slices if self._live is None else LiveCluster(self._live, partial(admin)).held_now(slices, progress)

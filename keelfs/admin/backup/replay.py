@@ -22,7 +22,7 @@ from keelfs.base.forked import Progress
 from keelfs.core.cluster import catalog
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, Earlier, Segment, chain
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, ArchiveSegment, Base, Earlier, chain
 from keelfs.metaserver.changelog.block import inflate
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Applier, Proposal
@@ -40,7 +40,7 @@ _NAMED_MAX: Final = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RecoveryTarget:
     """A state of a Raft group: that of an earlier `backup`, that at the time of day `until_ns`, or else the latest."""
 
     group: int
@@ -65,7 +65,7 @@ class FurtherGroups(NamedTuple):
         ]
 
 
-def bases_for(archive: Archive, target: Target) -> list[Base]:
+def bases_for(archive: Archive, target: RecoveryTarget) -> list[Base]:
     """The bases from which the log leads to the target, the best one first. Raises ClientError if there is none."""
     bases = archive.bases(target.group)
     if target.backup is not None:
@@ -79,11 +79,11 @@ def bases_for(archive: Archive, target: Target) -> list[Base]:
     return [one for one in reversed(bases) if one.timeline == best.timeline and one <= best]
 
 
-def _no_state(archive: Archive, target: Target) -> str:
+def _no_state(archive: Archive, target: RecoveryTarget) -> str:
     return f"{archive.store.url} has no state of Raft group {target.group}"
 
 
-def _base_at(archive: Archive, target: Target, bases: list[Base]) -> Base:
+def _base_at(archive: Archive, target: RecoveryTarget, bases: list[Base]) -> Base:
     """The last base before the target's time. Raises ArchiveDamaged if there is none, or if another timeline had replaced its
     own by then: the state at that time was that one's, whose bases of that time are deleted."""
     best = next((one for one in reversed(bases) if _created_ns(archive, one) <= target.until_ns), None)
@@ -117,11 +117,11 @@ def _created_ns(archive: Archive, base: Base) -> float:
         return math.inf
 
 
-class Replay:
+class ArchiveReplay:
     """A Raft group's state in `directory`/state. `wall_ns`: the time of day of its last change, or else that of its base.
     `about`: the base. Methods raise ClientError and ObjectStoreError. Must be closed."""
 
-    def __init__(self, archive: Archive, target: Target, directory: Path, progress: Progress) -> None:
+    def __init__(self, archive: Archive, target: RecoveryTarget, directory: Path, progress: Progress) -> None:
         self._archive = archive
         self._target = target
         self._directory = directory
@@ -186,7 +186,7 @@ class Replay:
         if not is_reached and not self._is_at_time():
             self._require_end(beyond)
 
-    def _require_end(self, beyond: list[Segment]) -> None:
+    def _require_end(self, beyond: list[ArchiveSegment]) -> None:
         """Raise ArchiveDamaged unless the log really ends here. `beyond`: the segments that do not continue it."""
         group = self._target.group
         if self._target.backup is not None or any(one.timeline == self._base.timeline for one in beyond):
@@ -207,7 +207,7 @@ class Replay:
         found = FurtherGroups([], [], {})
         for group in sorted({one.group for one in archive.bases()} - {FIRST}):
             try:
-                base = bases_for(archive, Target(group, until_ns=self._target.until_ns))[0]
+                base = bases_for(archive, RecoveryTarget(group, until_ns=self._target.until_ns))[0]
             except ArchiveDamaged:  # it has no state of that time
                 found.left_out.append(group)
             else:
@@ -221,7 +221,7 @@ class Replay:
         """Whether the store has a later state by now."""
         return any(self._log()) or max(self._archive.bases(self._target.group)).timeline != self._base.timeline
 
-    def _log(self) -> tuple[list[Segment], list[Segment]]:
+    def _log(self) -> tuple[list[ArchiveSegment], list[ArchiveSegment]]:
         """The segments that continue the state, and those that lie beyond their end."""
         at, timeline = self.store.index_applied, self._base.timeline
         listed = self._archive.segments(self._target.group, self._base._replace(at=at))
@@ -229,7 +229,9 @@ class Replay:
         end = segments[-1].last if segments else at
         return segments, [one for one in listed if (one.timeline, one.last) > (timeline, end)]
 
-    def _apply(self, segments: list[Segment], advance: Callable[[int, int], None], on_record: Callable[[], None]) -> bool:
+    def _apply(
+        self, segments: list[ArchiveSegment], advance: Callable[[int, int], None], on_record: Callable[[], None]
+    ) -> bool:
         """Returns whether an earlier target was reached."""
         store, backup, total = self.store, self._target.backup, sum([one.stored.size for one in segments])
         if backup is not None:

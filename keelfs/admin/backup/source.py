@@ -24,7 +24,7 @@ LATEST = "latest"
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class OpenedArchive:
     """An archive, and the URL through which it was opened."""
 
     archive: Archive
@@ -42,7 +42,7 @@ class Backup(NamedTuple):
         return self.about.name or LATEST
 
 
-class Writer(NamedTuple):
+class WritingCluster(NamedTuple):
     """The Raft cluster that has written a latest state. `admins`: its admin addresses then, with commas. `written_s`: when, in
     seconds since the epoch."""
 
@@ -57,23 +57,23 @@ def is_store(text: str) -> bool:
 
 
 @contextlib.contextmanager
-def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[Source]:
+def of_cluster(settings: admin_pb2.BackupSettings) -> Iterator[OpenedArchive]:
     """The archive of a running cluster. Raises ClientError, also for errors of the store later."""
     if not settings.store:
         raise ClientError(f"this cluster makes no backups; set them up with: {command('backup', 'setup', '--store', 'STORE')}")
     with _opened(settings.store) as store:
-        yield Source(Archive(store, settings.archive, settings.secret), settings.store)
+        yield OpenedArchive(Archive(store, settings.archive, settings.secret), settings.store)
 
 
 @contextlib.contextmanager
-def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[Source]:
+def in_store(url: str, cluster: str, key_file: Path | None) -> Iterator[OpenedArchive]:
     """The only archive in a store, or that with the ID `cluster`. Raises ClientError, also for errors of the store later."""
     with _opened(url) as store:
         found = archives_in(store)
         if cluster not in found and (cluster or len(found) != 1):
             raise _undecided(url, store, found, cluster, key_file)
         name = cluster or next(iter(found))
-        yield Source(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
+        yield OpenedArchive(Archive(store, name, backup_setup.read_key(found[name], key_file)), url)
 
 
 def require_choice(url: str, key_file: Path | None) -> NoReturn:
@@ -119,12 +119,12 @@ def why_outdated(archive: Archive) -> str:
     return ending and f"these backups are not the cluster's newest: {ending}"
 
 
-def last_writer(archive: Archive, group: int) -> Writer | None:
+def last_writer(archive: Archive, group: int) -> WritingCluster | None:
     """Who has written the latest state of a Raft group; None if no base can be read."""
     for base in reversed(archive.bases(group)):
         with contextlib.suppress(ArchiveDamaged):  # a replay reports it
             about = archive.describe_base(base)
-            found = Writer(about.cluster_id, about.admins, about.created_ns // 10**9)
+            found = WritingCluster(about.cluster_id, about.admins, about.created_ns // 10**9)
             for last in chain(base.at, [one for one in archive.segments(group, base) if one.timeline == base.timeline])[-1:]:
                 found = found._replace(written_s=int(last.stored.modified_s))
                 with contextlib.suppress(ArchiveDamaged):
@@ -162,7 +162,7 @@ def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Ba
         return _described(archive, wanted[: len(wanted) // 2]) + _described(archive, wanted[len(wanted) // 2 :])
 
 
-def chosen(source: Source, volume: str, name: str) -> Backup:
+def chosen(source: OpenedArchive, volume: str, name: str) -> Backup:
     """One backup of the volume with this name or uuid. Raises ClientError unless exactly one fits."""
     every = backups(source.archive, volume)
     fitting = list({one.about.uuid: one for one in every if one.name == name}.values())

@@ -11,8 +11,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from keelfs.admin.backup.replay import Replay, Target
-from keelfs.admin.backup.source import Backup, Source
+from keelfs.admin.backup.replay import ArchiveReplay, RecoveryTarget
+from keelfs.admin.backup.source import Backup, OpenedArchive
 from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import Loaded
@@ -37,22 +37,24 @@ from keelfs.protos import admin_pb2, dump_frames
 from keelfs.protos.dump_frames import Frame
 
 
-class Restored(NamedTuple):
+class RestoredVolume(NamedTuple):
     """`wall_ns`: the time of day of the state."""
 
     loaded: Loaded
     wall_ns: int
 
 
-def restore(source: Source, backup: Backup, until_ns: int, client: AdminClient, name: str, progress: Progress) -> Restored:
+def restore(
+    source: OpenedArchive, backup: Backup, until_ns: int, client: AdminClient, name: str, progress: Progress
+) -> RestoredVolume:
     """Create the volume `name` in the client's cluster. `until_ns`: a time of day, in place of the latest state. Raises
     ClientError and ObjectStoreError."""
     earlier = backup.entry if isinstance(backup.entry, Earlier) else None
-    target = Target(backup.entry.group, earlier, until_ns)
+    target = RecoveryTarget(backup.entry.group, earlier, until_ns)
     _require_free(client, name)
     with (
         tempfile.TemporaryDirectory(prefix="keelfs-restore-") as directory,
-        Replay(source.archive, target, Path(directory), progress) as replay,
+        ArchiveReplay(source.archive, target, Path(directory), progress) as replay,
     ):
         replay.run()
         if earlier is None and not until_ns:
@@ -75,13 +77,13 @@ def restore(source: Source, backup: Backup, until_ns: int, client: AdminClient, 
                     yield Frame(dump_frames.END, walk.end.SerializeToString())
 
                 store = _store_with_data(source, backup, state, volume, client)
-                return Restored(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns)
+                return RestoredVolume(volume_load.load(client, frames(), name, store, adopt=False), replay.wall_ns)
         except (CorruptState, FsError) as error:
             why = f"the volume was damaged when this backup was made ({error})"
             raise ClientError(f"{why}; destroy volume {name} if it exists, and choose an earlier one with --backup") from error
 
 
-def moved_store(source: Source, txn: ReadTxn, volume: Volume) -> str:
+def moved_store(source: OpenedArchive, txn: ReadTxn, volume: Volume) -> str:
     """The URL of the source, if the volume had its data beside the backups, and that store has this other address now. Else
     empty. Raises ObjectStoreError."""
     settings, before = VolumeSettings.parse(volume.settings_json), backups.settings(txn)
@@ -91,7 +93,7 @@ def moved_store(source: Source, txn: ReadTxn, volume: Volume) -> str:
     return source.url if owner is not None and owner.volume == settings.uuid else ""
 
 
-def _store_with_data(source: Source, backup: Backup, txn: ReadTxn, volume: Volume, client: AdminClient) -> str:
+def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume: Volume, client: AdminClient) -> str:
     """The store that has a backup's data. The volume may have moved since, or got a mirror's store. But such a store has only
     the data of its own cluster's history, and not that of changes which a promotion or a restore has lost."""
     present = ""

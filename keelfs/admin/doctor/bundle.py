@@ -34,7 +34,7 @@ from keelfs.admin.doctor.facts import Descriptors, Unknown
 from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes.mount import served_at
 from keelfs.admin.doctor.redaction import REDACTED, Redactor, secrets_in
-from keelfs.admin.doctor.scope import Scope
+from keelfs.admin.doctor.scope import DoctorScope
 from keelfs.admin.node import node_settings
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -61,7 +61,7 @@ _VARIABLES: Final = (
 )
 
 
-def collect(probes: Probes, scope: Scope, findings: object, replies: Mapping[str, Probe[Message]]) -> dict[str, bytes]:
+def collect(probes: Probes, scope: DoctorScope, findings: object, replies: Mapping[str, Probe[Message]]) -> dict[str, bytes]:
     """The files of the bundle, redacted, by name. The manifest says why a file is missing."""
     pids = [seen.fact.pid for seen in probes.observations() if isinstance(seen.fact, Descriptors)]
     known = probes.start(partial(_secrets_of_others, pids))
@@ -108,7 +108,7 @@ def _versions() -> dict[str, Any]:
     return found
 
 
-def _settings(scope: Scope) -> dict[str, Any]:
+def _settings(scope: DoctorScope) -> dict[str, Any]:
     nodes = {}
     for directory in scope.directories:
         with contextlib.suppress(ClientError):  # the findings say why

@@ -31,12 +31,12 @@ CHECKS: Final = (
     Check("machine", "fusermount", facts.UserMounts, machine.fusermount),
     Check("machine", "allow-other", facts.UserMounts, machine.allow_other),
     Check("machine", "python", facts.Python, machine.python),
-    Check("machine", "memory", facts.Memory, machine.memory),
+    Check("machine", "memory", facts.MemoryFacts, machine.memory),
     Check("machine", "clock-sync", facts.ClockSync, machine.clock_sync),
     Check("machine", "descriptors", facts.Descriptors, machine.descriptors),
-    Check("machine", "server", facts.Server, machine.server, _DISK),
-    Check("machine", "space", facts.Space, machine.space, _DISK),
-    Check("machine", "fsync", facts.Fsync, machine.fsync, _DISK),
+    Check("machine", "server", facts.ServerFacts, machine.server, _DISK),
+    Check("machine", "space", facts.SpaceFacts, machine.space, _DISK),
+    Check("machine", "fsync", facts.FsyncFacts, machine.fsync, _DISK),
     Check("mount", "alive", facts.Liveness, mount.alive),
     Check("mount", "connected", facts.MountState, mount.connected),
     Check("mount", "unstored", facts.MountState, mount.unstored),
@@ -45,36 +45,36 @@ CHECKS: Final = (
     Check(
         "credentials",
         "certificate",
-        facts.Certificate,
+        facts.CertificateFacts,
         credentials.certificate,
         "keelfs cluster certs show FILE shows its content",
     ),
     Check("credentials", "key", facts.KeyFile, credentials.key, "put the key back, or name the right one with --tls-key"),
-    Check("credentials", "token", facts.Token, credentials.token),
+    Check("credentials", "token", facts.TokenFacts, credentials.token),
     Check("credentials", "grants", facts.Grants, credentials.grants),
-    Check("cluster", "health", facts.Health, cluster.health, _SERVERS),
-    Check("cluster", "backups", facts.Health, cluster.backups),
-    Check("cluster", "session", facts.Session, cluster.session),
-    Check("cluster", "ports", facts.Ports, cluster.ports, _SERVERS),
-    Check("cluster", "mtu", facts.Route, cluster.mtu),
+    Check("cluster", "health", facts.HealthFacts, cluster.health, _SERVERS),
+    Check("cluster", "backups", facts.HealthFacts, cluster.backups),
+    Check("cluster", "session", facts.SessionFacts, cluster.session),
+    Check("cluster", "ports", facts.ReachabilityFacts, cluster.ports, _SERVERS),
+    Check("cluster", "mtu", facts.RouteFacts, cluster.mtu),
     Check("cluster", "clock", facts.NodeClock, cluster.clock),
     Check("cluster", "versions", facts.Versions, cluster.versions),
-    Check("cluster", "mirror", facts.Mirror, cluster.mirror),
+    Check("cluster", "mirror", facts.MirrorFacts, cluster.mirror),
     Check("cluster", "hints", facts.Hints, cluster.hints),
-    Check("store", "store", facts.Store, store.access, store.IF_FAILED),
-    Check("store", "store-latency", facts.Store, store.latency),
+    Check("store", "store", facts.StoreFacts, store.access, store.IF_FAILED),
+    Check("store", "store-latency", facts.StoreFacts, store.latency),
     Check("store", "store-policies", facts.StorePolicies, store.policies),
     Check("store", "store-clock", facts.StoreClock, store.clock),
 )
 
 
-class Finding(NamedTuple):
+class CheckResult(NamedTuple):
     check: Check
     subject: str
     verdict: Verdict
 
 
-def judge(observations: Sequence[facts.Observation]) -> list[Finding]:
+def judge(observations: Sequence[facts.Observation]) -> list[CheckResult]:
     """The findings, in the order of the table. Of several checks of a missing fact, only the first one is listed."""
     findings, judged = [], set()
     for check in CHECKS:
@@ -82,23 +82,23 @@ def judge(observations: Sequence[facts.Observation]) -> list[Finding]:
             if kind is not check.kind:
                 continue
             if not isinstance(fact, facts.Unknown):
-                findings += [Finding(check, subject, verdict) for verdict in check.rule(fact)]
+                findings += [CheckResult(check, subject, verdict) for verdict in check.rule(fact)]
             elif kind not in judged:
                 verdict = problem(fact.why, check.if_failed, down=fact.down) if fact.failed else skipped(fact.why)
-                findings.append(Finding(check, subject, verdict))
+                findings.append(CheckResult(check, subject, verdict))
         judged.add(check.kind)
-    nobody = any(kind is facts.Health and isinstance(fact, facts.Unknown) and fact.down for kind, _, fact in observations)
+    nobody = any(kind is facts.HealthFacts and isinstance(fact, facts.Unknown) and fact.down for kind, _, fact in observations)
     return _without_echoes(findings, nobody_answers=nobody)
 
 
-def _without_echoes(findings: list[Finding], *, nobody_answers: bool) -> list[Finding]:
+def _without_echoes(findings: list[CheckResult], *, nobody_answers: bool) -> list[CheckResult]:
     """A dead server fails several checks. The one closest to the cause stays a problem, and the others count as skipped."""
     problems = [one for one in findings if one.verdict.status is Status.PROBLEM]
     dead = {one.verdict.silent for one in problems if one.check.name == "server"} - {None}
     silent = {one.verdict.silent for one in problems}
     is_down = any(one.verdict.down for one in problems if one.check.name == "health")
 
-    def is_echo(one: Finding) -> bool:
+    def is_echo(one: CheckResult) -> bool:
         return {
             "health": bool(dead) if nobody_answers else one.verdict.silent in dead,
             "ports": nobody_answers or one.subject in silent,
@@ -114,14 +114,14 @@ def _without_echoes(findings: list[Finding], *, nobody_answers: bool) -> list[Fi
     ]
 
 
-def exit_code(findings: Sequence[Finding]) -> ExitCode:
+def exit_code(findings: Sequence[CheckResult]) -> ExitCode:
     """As `keelfs status --check`. Warnings do not count."""
     if any(one.verdict.down for one in findings):
         return ExitCode.UNAVAILABLE
     return ExitCode.PARTIAL if any(one.verdict.status is Status.PROBLEM for one in findings) else ExitCode.OK
 
 
-def describe(findings: Sequence[Finding]) -> dict[str, Any]:
+def describe(findings: Sequence[CheckResult]) -> dict[str, Any]:
     """The findings as JSON (schema in docs/reference/json.md)."""
     counts = {status.value: sum(one.verdict.status is status for one in findings) for status in Status}
     return {

@@ -68,7 +68,7 @@ class Descriptors:
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
+class MemoryFacts:
     available_bytes: int
     total_bytes: int
 
@@ -88,7 +88,7 @@ class Python:
 
 
 @dataclass(frozen=True, slots=True)
-class Space:
+class SpaceFacts:
     """`use`: "data", "cache" or "store". `free_share`: what a cache leaves free."""
 
     use: str
@@ -98,12 +98,12 @@ class Space:
 
 
 @dataclass(frozen=True, slots=True)
-class Fsync:
+class FsyncFacts:
     median_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
+class ServerFacts:
     """Of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start. `name`:
     of the node; empty for a single server."""
 
@@ -148,7 +148,7 @@ class MountState:
 
 
 @dataclass(frozen=True, slots=True)
-class Certificate:
+class CertificateFacts:
     """`expires_s`: of it or its CA. `used_at`: the host at which commands reach the node, if it is a node's."""
 
     owner: str
@@ -168,7 +168,7 @@ class KeyFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class TokenFacts:
     identity: str
     starts_s: int
     expires_s: int
@@ -186,18 +186,18 @@ class Grants:
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class HealthFacts:
     view: ClusterView
 
 
 @dataclass(frozen=True, slots=True)
-class Session:
+class SessionFacts:
     """A session was opened on these terms."""
 
     terms: Terms
 
 
-class Port(NamedTuple):
+class PortFacts(NamedTuple):
     """`use`: "client", "admin" or "peer". `needed`: this machine must reach it."""
 
     use: str
@@ -208,12 +208,12 @@ class Port(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Ports:
-    ports: tuple[Port, ...]
+class ReachabilityFacts:
+    ports: tuple[PortFacts, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class RouteFacts:
     """`arrived`: the node's machine has acknowledged a message of `sent_bytes`."""
 
     host: str
@@ -245,7 +245,7 @@ class Hints:
 
 
 @dataclass(frozen=True, slots=True)
-class Mirror:
+class MirrorFacts:
     """As in MirrorStatusReply."""
 
     source: str
@@ -258,7 +258,7 @@ class Mirror:
 
 
 @dataclass(frozen=True, slots=True)
-class Store:
+class StoreFacts:
     """`tested`: "write", "read" or "presigned". `foreign`: the message if the objects belong to another volume."""
 
     tested: str
@@ -268,7 +268,7 @@ class Store:
 
 @dataclass(frozen=True, slots=True)
 class StorePolicies:
-    findings: tuple[policies.Finding, ...]
+    findings: tuple[policies.PolicyFinding, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,15 @@ from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
 from keelfs.config.settings import Settings, settings
-from keelfs.config.target import Mount, admin_address, is_path, keelfs_mounts, mount_of, server_admin_addresses, settings_for
+from keelfs.config.target import (
+    MountTableEntry,
+    admin_address,
+    is_path,
+    keelfs_mounts,
+    mount_of,
+    server_admin_addresses,
+    settings_for,
+)
 
 LOCK: Final = Path("state/keelfs.lock")  # in a data directory
 _LOGS: Final = ("server.log", "mount.log", "up.log")
@@ -52,10 +60,10 @@ class Remote:
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class DoctorScope:
     """`logs`: the files that may exist besides those of the mounts."""
 
-    mounts: tuple[Mount, ...] = ()
+    mounts: tuple[MountTableEntry, ...] = ()
     directories: tuple[DataDirectory, ...] = ()
     remote: Remote | None = None
     logs: tuple[Path, ...] = ()
@@ -66,14 +74,14 @@ class Scope:
         return bool(self.mounts or self.directories)
 
 
-def scope_of(target: str, admin_at: str) -> Scope:
+def scope_of(target: str, admin_at: str) -> DoctorScope:
     """Raises ClientError."""
     if not target:
         return _scope(keelfs_mounts(), _running_servers(), None)
     if target.startswith(SCHEME):
-        return Scope(remote=_by_url(target, admin_at, settings()))
+        return DoctorScope(remote=_by_url(target, admin_at, settings()))
     if not is_path(target) and any(mark in target for mark in ".:,"):  # a plain word is probably a mistyped path
-        return Scope(remote=_by_url(f"{SCHEME}{target}", admin_at, settings()))
+        return DoctorScope(remote=_by_url(f"{SCHEME}{target}", admin_at, settings()))
     mount = mount_of(Path(target)) or mount_of(Path(os.path.realpath(target)))
     if mount is not None:
         remote = _by_url(mount.source, admin_at, settings_for(str(mount.mountpoint)))
@@ -85,9 +93,9 @@ def scope_of(target: str, admin_at: str) -> Scope:
     return _scope([one for one in keelfs_mounts() if _is_of(one, remote)], places, remote)
 
 
-def _scope(mounts: Sequence[Mount], places: Sequence[Path], remote: Remote | None) -> Scope:
+def _scope(mounts: Sequence[MountTableEntry], places: Sequence[Path], remote: Remote | None) -> DoctorScope:
     logs = tuple(log for data in places for log in _logs_of(data))
-    return Scope(tuple(mounts), tuple(map(_data_directory, places)), remote, logs)
+    return DoctorScope(tuple(mounts), tuple(map(_data_directory, places)), remote, logs)
 
 
 def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
@@ -99,7 +107,7 @@ def _by_url(url: str, admin_at: str, site: Settings) -> Remote:
     return Remote(parsed.addresses, server_admin_addresses(url, admin_at), tls, site.insecure, token, parsed if path else None)
 
 
-def _lacks_credentials(mount: Mount, remote: Remote) -> bool:
+def _lacks_credentials(mount: MountTableEntry, remote: Remote) -> bool:
     if remote.tls is not None:
         return remote.tls.cert is None and remote.token is None
     return not remote.insecure and (mount.user != os.geteuid() or not all(one.is_loopback for one in remote.clients))
@@ -158,7 +166,7 @@ def _logs_of(data: Path) -> list[Path]:
     return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
 
 
-def _is_of(mount: Mount, remote: Remote) -> bool:
+def _is_of(mount: MountTableEntry, remote: Remote) -> bool:
     try:
         return not set(VolumeUrl.parse(mount.source).addresses).isdisjoint(remote.clients)
     except ClientError:

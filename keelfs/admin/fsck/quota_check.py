@@ -20,7 +20,7 @@ _LEDGERS: Final = 14
 
 
 @dataclass(frozen=True, slots=True)
-class Recount:
+class QuotaRecount:
     """`wrong` describes each wrong account, with its value and the recount."""
 
     index: int
@@ -32,16 +32,18 @@ class Recount:
         return {"index": self.index, "accounts": self.accounts, "wrong": list(self.wrong)}
 
 
-def recount(client: AdminClient, progress: Progress = silent) -> Recount:
+def recount(client: AdminClient, progress: Progress = silent) -> QuotaRecount:
     """Recount all accounts of a cluster. `progress` counts bytes. Raises ClientError."""
     found = [_recount_group(group, progress) for group in client.each_group().values()]
-    return Recount(found[0].index, sum(one.accounts for one in found), tuple([text for one in found for text in one.wrong]))
+    return QuotaRecount(
+        found[0].index, sum(one.accounts for one in found), tuple([text for one in found for text in one.wrong])
+    )
 
 
-def _recount_group(client: AdminClient, progress: Progress) -> Recount:
+def _recount_group(client: AdminClient, progress: Progress) -> QuotaRecount:
     with LiveCluster(client, admin).view(progress) as view:
         view.require_whole()
         state = State(view.txn, TemporaryFiles(Processes()))
         found = [*accounts.check(state), *(one for one in volumes.check(state) if one.number == _LEDGERS)]
         count = sum(state.count[prefix] for prefix in (keys.TREE, keys.OWNER, keys.LEDGER))
-        return Recount(view.index, count, tuple(map(str, found)))
+        return QuotaRecount(view.index, count, tuple(map(str, found)))

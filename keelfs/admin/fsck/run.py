@@ -21,7 +21,7 @@ from keelfs.admin.fsck.findings import Findings
 from keelfs.admin.fsck.object_steps import FAULTS_MAX, ObjectSteps
 from keelfs.admin.fsck.objects import Fault
 from keelfs.admin.fsck.slice_table import SliceTable, slices_in_objects
-from keelfs.admin.fsck.source import MovedOn, Source, View
+from keelfs.admin.fsck.source import MetadataView, MovedOn, StateSource
 from keelfs.admin.fsck.temporary_files import TemporaryFiles
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Processes, Progress
@@ -34,7 +34,7 @@ from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.invariants import GROUPS, State, Violation
 from keelfs.core.model import Volume
-from keelfs.core.repair.plan import Plan, plan
+from keelfs.core.repair.plan import RepairPlan, plan
 from keelfs.core.repair.steps import steps
 from keelfs.objects.foreign import reference
 from keelfs.objects.key_source import KeySource, KeyUnusable
@@ -60,7 +60,7 @@ class FsckOptions:
     saved: SavedSteps = UNSAVED  # the source must show the same state in every run, so never with `execute`
 
 
-def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
+def run(source: StateSource, options: FsckOptions, progress: Progress, say: Callable[[str], None]) -> Findings:
     """Check, and repair if the options say so. Raises ClientError."""
     findings = Findings()
     for attempt in range(TRIES):
@@ -83,7 +83,7 @@ def run(source: Source, options: FsckOptions, progress: Progress, say: Callable[
     )
 
 
-def _look(view: View, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> Plan:
+def _look(view: MetadataView, state: State, options: FsckOptions, findings: Findings, *, first: bool) -> RepairPlan:
     """Check the metadata and, with `repair`, plan the repairs. Always covers all volumes, because a repair does; problems of
     volumes that were not selected are remarks."""
     findings.left, others = Counter(), 0
@@ -95,7 +95,7 @@ def _look(view: View, state: State, options: FsckOptions, findings: Findings, *,
         if first:
             findings.add(f"I{one.number}", one.text)
     findings.found.sort(key=lambda one: int(one.number[1:]))
-    found = plan(view.txn, state.workspace) if findings.left and options.repair else Plan([], [], [], [], [])
+    found = plan(view.txn, state.workspace) if findings.left and options.repair else RepairPlan([], [], [], [], [])
     if others:
         findings.remarks.append(f"other volumes have {others} errors; run fsck without a volume to check all")
     findings.index = view.index
@@ -123,7 +123,7 @@ def _concerns(state: State, violation: Violation, name: str) -> bool:
 # --- objects ----------------------------------------------------------------------------------------------------------
 
 
-def _check_objects(source: Source, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
+def _check_objects(source: StateSource, state: State, options: FsckOptions, findings: Findings, progress: Progress) -> None:
     findings.inodes = len(state.inodes)
     volumes = [one for one in state.volumes.values() if not one.destroyed and options.volume in ("", one.name)]
     if options.volume and not volumes:
@@ -144,7 +144,7 @@ def _check_objects(source: Source, state: State, options: FsckOptions, findings:
 
 
 def _check_volume(
-    source: Source,
+    source: StateSource,
     state: State,
     volume: Volume,
     table: SliceTable,

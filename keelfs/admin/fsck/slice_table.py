@@ -11,7 +11,7 @@ from keelfs.core import codec, keys
 from keelfs.core.data import extents
 from keelfs.core.invariants.inode_table import NOWHERE
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import Part, State
+from keelfs.core.invariants.state import InodeRange, State
 from keelfs.core.model import Volume
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.volume_settings import VolumeSettings
@@ -24,7 +24,7 @@ def slices_in_objects(state: State) -> Sorted:
     return found
 
 
-def _add_slices(state: State, found: Sorted, part: Part) -> None:
+def _add_slices(state: State, found: Sorted, part: InodeRange) -> None:
     with found.adding() as add:
         for key, value in chain(state.pairs(keys.CHUNK, part.numbers), state.saved_chunks(part.numbers)):
             if (held := extents.in_objects(value)) and (row := state.inodes.find(keys.number_at(key))) != NOWHERE:

@@ -58,7 +58,7 @@ class MovedOn(ClientError):
     """The data to repair has changed since the check; nothing was repaired."""
 
 
-class View(NamedTuple):
+class MetadataView(NamedTuple):
     """All metadata at one index."""
 
     txn: ReadTxn
@@ -70,11 +70,11 @@ class View(NamedTuple):
             raise ClientError("a volume is moving to or from this Raft group; check it when `keelfs volume move` has ended")
 
 
-class Source(Protocol):
+class StateSource(Protocol):
     #: The state holds everything acknowledged, so the store can be compared with it.
     is_current: bool
 
-    def view(self, progress: Progress) -> AbstractContextManager[View]:
+    def view(self, progress: Progress) -> AbstractContextManager[MetadataView]:
         """The current state. `progress` counts bytes. Raises ClientError."""
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
@@ -85,7 +85,7 @@ class Source(Protocol):
 
 
 class LiveCluster:
-    """Implements Source over the Admin service."""
+    """Implements StateSource over the Admin service."""
 
     is_current = True
 
@@ -101,7 +101,7 @@ class LiveCluster:
         self._volumes: set[int] = set()  # of the last view
 
     @contextlib.contextmanager
-    def view(self, progress: Progress) -> Iterator[View]:
+    def view(self, progress: Progress) -> Iterator[MetadataView]:
         with self._steps.files("copy") as directory:
             [index] = self._steps.once("copy", lambda: [self._copy(directory, progress)])
             with explained(directory):
@@ -110,7 +110,7 @@ class LiveCluster:
                 if moves.incomplete(store):
                     self._steps.finish()  # no run can check this copy, so the next one must take another
                 self._volumes = {one.id for one in reads.volumes(store)}
-                yield View(store, index)
+                yield MetadataView(store, index)
 
     def _copy(self, directory: Path, progress: Progress) -> int:
         """Returns the index of the state."""
@@ -177,7 +177,7 @@ def release(client: AdminClient, volume: admin_pb2.Volume) -> None:
 
 
 class StoppedNode:
-    """Implements Source over a data directory. Must be closed."""
+    """Implements StateSource over a data directory. Must be closed."""
 
     def __init__(self, directory: Path) -> None:
         """Raises ClientError, also if a server runs there."""
@@ -199,8 +199,8 @@ class StoppedNode:
             raise
 
     @contextlib.contextmanager
-    def view(self, progress: Progress) -> Iterator[View]:
-        yield View(self._store, self._store.index_applied)
+    def view(self, progress: Progress) -> Iterator[MetadataView]:
+        yield MetadataView(self._store, self._store.index_applied)
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
         return slices

@@ -174,7 +174,7 @@ def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connec
             at = found._replace(through=here)
         else:
             at = mirror.Mirror(header.index, header.digest, machine.last_time(store), header.cluster_id, here)
-        keeps = mirror.Store(own.url, at.index, at.now_ns, only=own.only) if own is not None else None
+        keeps = mirror.MirrorStoreRecord(own.url, at.index, at.now_ns, only=own.only) if own is not None else None
         store.put(keys.MIRROR, mirror.encode(at._replace(store=keeps, volumes=volumes, site=plan.site)))
         _write_down(store)
         if volumes:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from keelfs.base.background import Ready
+    from keelfs.base.background import ReadyPipe
     from keelfs.fuseclient.mount import MountConfig
     from keelfs.fuseclient.takeover.worker import Worker
 
@@ -26,13 +26,13 @@ _DESCRIPTORS: Final = ("--ready-fd=", "--fuse-fd=", "--token-fd=")
 
 
 class HeldMount:
-    """Implements the holder's Command. `run` serves a mount, and calls its second argument when that answers."""
+    """Implements HolderCommand. `run` serves a mount, and calls its second argument when that answers."""
 
     def __init__(
         self,
         config: MountConfig,
         run: Callable[[MountConfig, Callable[[], None]], int],
-        report: Ready,
+        report: ReadyPipe,
         on_ready: Callable[[], None],
     ) -> None:
         self._config = config

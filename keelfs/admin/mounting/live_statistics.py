@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.statistics.operation_log import Batch, Filter, Operation
+from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch
 from keelfs.config.mounted import statistics_socket_path
 from keelfs.config.runtime_dir import runtime_dirs_of
 from keelfs.config.target import mount_of
@@ -37,9 +37,9 @@ def report_of(path: Path, timeout_s: float = ANSWER_S) -> MountReport:
         return MountReport.FromString(data)
 
 
-def recent(path: Path, wanted: Filter, seconds: float) -> Batch:
+def recent(path: Path, wanted: Filter, seconds: float) -> OperationBatch:
     """The samples of the last `seconds`, with the span that they cover. Raises ClientError."""
-    operations: list[Operation] = []
+    operations: list[LoggedOperation] = []
     with _asking(path, {"ask": "recent", "seconds": seconds, "filter": wanted}, ANSWER_S) as answer:
         for batch in _batches(answer):
             operations += batch.operations
@@ -48,7 +48,7 @@ def recent(path: Path, wanted: Filter, seconds: float) -> Batch:
     raise _turned_away(path)
 
 
-def follow(path: Path, wanted: Filter) -> Generator[Batch, None, None]:
+def follow(path: Path, wanted: Filter) -> Generator[OperationBatch, None, None]:
     """An empty batch when the mount has begun, then its requests until it ends. Raises ClientError."""
     has_begun = False
     with _asking(path, {"ask": "follow", "filter": wanted}, None) as answer:
@@ -59,10 +59,10 @@ def follow(path: Path, wanted: Filter) -> Generator[Batch, None, None]:
         raise _turned_away(path)
 
 
-def _batches(answer: BufferedReader) -> Iterator[Batch]:
+def _batches(answer: BufferedReader) -> Iterator[OperationBatch]:
     while (line := answer.readline(_BYTES_MAX)).endswith(b"\n"):
         operations, missed, span_ns = json.loads(line)
-        yield Batch([Operation(*one) for one in operations], int(missed), span_ns)
+        yield OperationBatch([LoggedOperation(*one) for one in operations], int(missed), span_ns)
 
 
 @contextlib.contextmanager

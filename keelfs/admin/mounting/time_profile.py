@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from keelfs.client.statistics.operation_log import Operation
+    from keelfs.client.statistics.operation_log import LoggedOperation
 
 
 @dataclass(frozen=True, slots=True)
-class Usage:
+class TimeUsage:
     """Of some requests. The times are sums, so they can exceed the span. docs/reference/json.md explains the fields."""
 
     count: int
@@ -28,7 +28,7 @@ class Usage:
     max_s: float
 
 
-def usage_of(operations: Sequence[Operation], since_ns: int) -> Usage:
+def usage_of(operations: Sequence[LoggedOperation], since_ns: int) -> TimeUsage:
     """Of a request that began earlier, only the time from `since_ns` on counts."""
     count = waiting = 0
     whole_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
@@ -44,12 +44,14 @@ def usage_of(operations: Sequence[Operation], since_ns: int) -> Usage:
         lock_s += factor * one.duration_s if one.operation == "setlkw" else 0.0
         max_s = max(max_s, one.duration_s)
     times = (time_s, meta_s, store_s, lock_s, max(0.0, time_s - meta_s - store_s - lock_s), whole_s / max(count, 1), max_s)
-    return Usage(count, len(operations), waiting, *(round(one, 7) for one in times))
+    return TimeUsage(count, len(operations), waiting, *(round(one, 7) for one in times))
 
 
-def ranking(operations: Iterable[Operation], since_ns: int, key: Callable[[Operation], str]) -> list[tuple[str, Usage]]:
+def ranking(
+    operations: Iterable[LoggedOperation], since_ns: int, key: Callable[[LoggedOperation], str]
+) -> list[tuple[str, TimeUsage]]:
     """The usage of each key, most time first."""
-    groups: dict[str, list[Operation]] = defaultdict(list)
+    groups: dict[str, list[LoggedOperation]] = defaultdict(list)
     for one in operations:
         groups[key(one)].append(one)
     return sorted(((name, usage_of(group, since_ns)) for name, group in groups.items()), key=lambda row: -row[1].time_s)

@@ -31,7 +31,7 @@ STALLED_S: Final = 20.0  # without progress
 END_S: Final = 30.0  # for the process to exit when everything is stored
 
 
-class Status(NamedTuple):
+class StoringReport(NamedTuple):
     """A line from the mount's status socket; see fuseclient/storing_status.py."""
 
     files: int
@@ -129,14 +129,14 @@ def _ends(process: int, timeout_s: float) -> bool:
     return bool(select.select([process], [], [], timeout_s)[0])
 
 
-def _statuses(mountpoint: Path) -> Iterator[Status]:
+def _statuses(mountpoint: Path) -> Iterator[StoringReport]:
     """The status reports of the mount, until the last one. Empty when it does not answer."""
     with contextlib.suppress(OSError, ValueError, TypeError), socket.socket(socket.AF_UNIX) as line:
         line.settimeout(STALLED_S)
         line.connect(str(socket_path(mountpoint)))
         with line.makefile("rb") as said:
             for text in said:
-                yield Status(**json.loads(text))
+                yield StoringReport(**json.loads(text))
 
 
 def _held(pid: int, mountpoint: Path, device: str) -> bool:
@@ -147,7 +147,7 @@ def _held(pid: int, mountpoint: Path, device: str) -> bool:
     return bool(found)
 
 
-def _not_stored(pid: int, mountpoint: Path, status: Status) -> ClientError:
+def _not_stored(pid: int, mountpoint: Path, status: StoringReport) -> ClientError:
     why = "the object store accepts no data" if status.connected else "the metadata service does not answer"
     files = counted(status.files, "file is", "files are")
     what = f"{size_text(status.bytes)} in {files}" if status.files else "the last changes are"
@@ -166,7 +166,7 @@ def _lost(mountpoint: Path) -> ClientError:
     )
 
 
-def _still_there(pid: int, mountpoint: Path, status: Status | None, waited_s: float) -> ClientError:
+def _still_there(pid: int, mountpoint: Path, status: StoringReport | None, waited_s: float) -> ClientError:
     stored = ", although all data is stored" if status is not None and status.stored else ""
     return ClientError(
         f"{mountpoint} is unmounted, but process {pid} has not ended after {waited_s:.0f} s{stored}{_log_hint(mountpoint)}",

@@ -17,7 +17,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
 from keelfs.client.warmup import requests
-from keelfs.client.warmup.requests import PIECE_BYTES, Action, Answer
+from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, CachedBytes
 from keelfs.config.target import keelfs_mounts, located, model_folders
 
 _FAILURES_MAX: Final = 100
@@ -53,7 +53,7 @@ _REASONS: Final = {
 }
 
 
-class File(NamedTuple):
+class WarmupFile(NamedTuple):
     path: str
     size: int
     is_sparse: bool
@@ -66,7 +66,7 @@ class File(NamedTuple):
 
 
 class _Piece(NamedTuple):
-    file: File
+    file: WarmupFile
     offset: int
 
     @property
@@ -75,8 +75,8 @@ class _Piece(NamedTuple):
 
 
 @dataclass(slots=True)
-class Report:
-    """See Answer for the counts of bytes. `failures`: paths and reasons. `stopped`: why the work has ended early."""
+class WarmupReport:
+    """See CachedBytes for the counts of bytes. `failures`: paths and reasons. `stopped`: why the work has ended early."""
 
     stored: int = 0
     cached: int = 0
@@ -89,7 +89,7 @@ class Report:
     failures: list[tuple[str, str]] = field(default_factory=list)
     stopped: str = ""
 
-    def add(self, answer: Answer) -> None:
+    def add(self, answer: CachedBytes) -> None:
         self.stored += answer.stored
         self.cached += answer.cached
         self.pinned += answer.pinned
@@ -104,7 +104,7 @@ class Report:
         self.failed.add(path)
 
 
-def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
+def find_files(paths: Iterable[str], report: WarmupReport) -> Iterator[WarmupFile]:
     """The regular files at and below these paths, each once. A symbolic link in a path is followed if it leads to something
     below its own directory. One that is found is followed if it leads to a file below the path. See also `model_folders`."""
     mountpoints = tuple(os.path.join(one.mountpoint, "") for one in keelfs_mounts())
@@ -125,12 +125,12 @@ def find_files(paths: Iterable[str], report: Report) -> Iterator[File]:
                 if stat.S_ISDIR(found.st_mode) and (found.st_dev == device or _is_ours(os.path.realpath(path), mountpoints)):
                     waiting += reversed(_entries(path, identity, real))
                 elif stat.S_ISREG(found.st_mode):
-                    yield File(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
+                    yield WarmupFile(path, found.st_size, found.st_blocks * 512 < found.st_size, identity)
             except OSError as error:
                 report.fail(path, error.strerror or str(error))
 
 
-def divided(files: Iterable[File], part: Part, *, by_piece: bool) -> list[File]:
+def divided(files: Iterable[WarmupFile], part: Part, *, by_piece: bool) -> list[WarmupFile]:
     """The files of one part. `by_piece`: all parts share the large files. Otherwise a file goes with its first piece."""
     shared = (one._replace(part=part) for one in files)
     if by_piece:
@@ -196,24 +196,28 @@ def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Ite
         os.close(fd)
 
 
-def run(files: Sequence[File], action: Action, jobs: int, report: Report, advance: Callable[[int], None]) -> None:
+def run(
+    files: Sequence[WarmupFile], action: CacheAction, jobs: int, report: WarmupReport, advance: Callable[[int], None]
+) -> None:
     """Apply the action to all files, and add the answers to `report`. `advance` gets the bytes of each piece. Raises
     ClientError."""
     _Run(_batches(files), action, report, advance).complete(jobs)
 
 
-def finish(files: Sequence[File], report: Report) -> None:
+def finish(files: Sequence[WarmupFile], report: WarmupReport) -> None:
     """Tell the mount which large files are complete now, and count their passthrough copies."""
     whole = [[_Piece(one, 0)] for one in files if one.size >= _FINISHED_BYTES_MIN and one.path not in report.failed]
-    _Run(iter(whole), Action.FINISH, report, lambda _: None).complete(4)
+    _Run(iter(whole), CacheAction.FINISH, report, lambda _: None).complete(4)
     if report.to_copy:  # only now, because later copies may have evicted earlier ones
-        now = Report()
-        _Run(iter(whole), Action.CHECK, now, lambda _: None).complete(4)
+        now = WarmupReport()
+        _Run(iter(whole), CacheAction.CHECK, now, lambda _: None).complete(4)
         report.copies = now.copies
 
 
 class _Run:
-    def __init__(self, batches: Iterator[list[_Piece]], action: Action, report: Report, advance: Callable[[int], None]) -> None:
+    def __init__(
+        self, batches: Iterator[list[_Piece]], action: CacheAction, report: WarmupReport, advance: Callable[[int], None]
+    ) -> None:
         self._batches = batches
         self._action = action
         self._report = report
@@ -249,7 +253,7 @@ class _Run:
         path = piece.file.path
         try:
             with _opened(path, piece.file.identity) as fd:
-                answer = Answer.decode(os.getxattr(f"/proc/self/fd/{fd}", requests.name_of(self._action, piece.offset)))
+                answer = CachedBytes.decode(os.getxattr(f"/proc/self/fd/{fd}", requests.name_of(self._action, piece.offset)))
         except OSError as error:
             code = error.errno or errno.EIO
             if code in _REFUSALS:
@@ -263,7 +267,7 @@ class _Run:
         self._advance(piece.size)
 
 
-def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
+def _batches(files: Iterable[WarmupFile]) -> Iterator[list[_Piece]]:
     batch: list[_Piece] = []
     size = 0
     for piece in (_Piece(file, offset) for file in files for offset in _offsets(file) if file.has_piece(offset)):
@@ -275,7 +279,7 @@ def _batches(files: Iterable[File]) -> Iterator[list[_Piece]]:
     yield batch
 
 
-def _offsets(file: File) -> Iterator[int]:
+def _offsets(file: WarmupFile) -> Iterator[int]:
     """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
     offset = 0
     if file.is_sparse and file.size > PIECE_BYTES:

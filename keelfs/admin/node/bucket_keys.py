@@ -29,10 +29,10 @@ from keelfs.client.data.keyring import Keyring
 from keelfs.core.errors import FsError
 from keelfs.objects import ownership
 from keelfs.objects.block import object_bytes, object_bytes_max
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.key_source import KeySource, KeyUnusable
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
-from keelfs.objects.slices import Extent
+from keelfs.objects.slices import SliceExtent
 from keelfs.objects.stores import is_local, open_store, open_volume
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
@@ -126,7 +126,7 @@ class _Bucket:
             why = f"presigned URLs need s3:// or gs:// stores, not {self._url}; use a bucket, or --data-access direct"
             raise ObjectStoreError(why, transient=False)
         if self._opened is None:
-            opened = CloudStore(Bucket.of(self._url))
+            opened = CloudStore(BucketUrl.of(self._url))
             opened.require_credentials()
             self._opened = opened
         return self._opened
@@ -205,7 +205,7 @@ class _Volume:
                 )
                 asyncio.get_running_loop().call_later(_FRESH_S, self._free_memory)
             # As in a pack: the whole block is fetched only if it is read often.
-            part = Extent(0, length, block.slice, start, block.size, False)
+            part = SliceExtent(0, length, block.slice, start, block.size, False)
             return b"".join(await self._source.read(BlockRef(*block), start, length, part, unit=self._settings.block_bytes))
 
     async def inline(self, stored: bytes) -> bytes:

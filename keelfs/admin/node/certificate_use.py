@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.admin.node.problems import Kind, Problem
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 if TYPE_CHECKING:
@@ -63,13 +63,15 @@ def _of_sessions(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...
     more = f". `keelfs status` at the leader lists {len(soon) - 1} more" if len(soon) > 1 else ""
     whose = f"{first.identity} (session {first.session})"
     return (
-        Problem(Kind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(whose, first.certificate_expires_s), ADVICE + more),
+        Problem(
+            ProblemKind.CERTIFICATE_EXPIRING, first.identity, _expiry_text(whose, first.certificate_expires_s), ADVICE + more
+        ),
     )
 
 
 def _of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     soon = sorted({one.name or "single": one.certificate_expires_s for one in replies if one.certificate_expiring}.items())
-    return tuple([Problem(Kind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in soon])
+    return tuple([Problem(ProblemKind.CERTIFICATE_EXPIRING, node, _expiry_text(node, end_s), ADVICE) for node, end_s in soon])
 
 
 def _expiry_text(whose: str, expires_s: int) -> str:

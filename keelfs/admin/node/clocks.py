@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from keelfs.admin.node.problems import Kind, Problem
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.base.console import age_text
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ def wrong(ahead_s: Mapping[str, float]) -> tuple[Problem, ...]:
     others = "the other nodes'" if right_s else "this machine's"
     return tuple(
         Problem(
-            Kind.CLOCK_WRONG,
+            ProblemKind.CLOCK_WRONG,
             name,
             f"the clock of {name or 'the server'} is {age_text(round(abs(off_s)))} "
             f"{'ahead of' if off_s > 0 else 'behind'} {others}",
@@ -38,7 +38,7 @@ def jumps(nodes: Iterable[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
     """A warning for each node whose clock has jumped."""
     return tuple(
         Problem(
-            Kind.CLOCK_JUMPED,
+            ProblemKind.CLOCK_JUMPED,
             one.name,
             f"the clock of {one.name or 'the server'} has jumped {'ahead' if one.clock_jump_s > 0 else 'back'} by "
             f"{age_text(abs(one.clock_jump_s))} within the last hour, so files may have wrong times",

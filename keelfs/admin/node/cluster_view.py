@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from keelfs.admin.node import all_groups, certificate_use, clocks, protection
-from keelfs.admin.node.problems import Kind, Problem
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.admin.node.protection import GroupBackups, VolumeProtection
 from keelfs.base.console import age_text
 from keelfs.base.errors import ClientError
@@ -48,7 +48,13 @@ DEADLINE_S: Final = 3.0
 _THREADS: Final = 16
 _ROUNDS_MAX: Final = 3
 #: Every Raft group on a machine meets these, each in its own words.
-_OF_MACHINE: Final = (Kind.NODE_SILENT, Kind.NODE_MOVED, Kind.CLOCK_WRONG, Kind.CLOCK_JUMPED, Kind.CERTIFICATE_EXPIRING)
+_OF_MACHINE: Final = (
+    ProblemKind.NODE_SILENT,
+    ProblemKind.NODE_MOVED,
+    ProblemKind.CLOCK_WRONG,
+    ProblemKind.CLOCK_JUMPED,
+    ProblemKind.CERTIFICATE_EXPIRING,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +176,7 @@ class Level(enum.Enum):
         return {Level.OK: ExitCode.OK, Level.DEGRADED: ExitCode.PARTIAL, Level.DOWN: ExitCode.UNAVAILABLE}[self]
 
 
-class Verdict(NamedTuple):
+class HealthVerdict(NamedTuple):
     level: Level
     problems: tuple[Problem, ...]
     may_lose: int  # voters that may fail from now on without stopping the cluster
@@ -303,7 +309,7 @@ def _stall(recent: admin_pb2.RecentStall) -> Problem:
     stall = recent.stall
     place = f" with a token for {stall.place.decode(errors='replace')!r}" if stall.place else ""
     return Problem(
-        Kind.LEADER_STALLED,
+        ProblemKind.LEADER_STALLED,
         stall.identity,
         f"a {stall.operation} request of {stall.identity or 'a client'}{place} stalled the leader {stall.node} for "
         f"{stall.seconds:.1f} s, {age_text(recent.age_s)} ago (session {stall.session}, {stall.client!r} at {stall.address})",
@@ -325,7 +331,7 @@ def _node(cluster_id: str, member: admin_pb2.MemberStatus, answer: _Answer | Non
     return NodeView(**told, answers=answers, why=why, reachable=led and member.reachable, lag=member.lag if led else None)
 
 
-def judge(view: ClusterView) -> Verdict:
+def judge(view: ClusterView) -> HealthVerdict:
     """Whether the cluster accepts writes, and its problems. If it accepts none, the first one says why."""
     if view.others:
         return _judge_groups(view.groups)
@@ -344,16 +350,16 @@ def judge(view: ClusterView) -> Verdict:
     if view.catalog_behind_ms > CATALOG_LAG_MAX_MS:
         text = "the leader cannot copy the catalog, so new and revoked grants do not arrive"
         advice = "check that the first Raft group has a leader, and that the other nodes reach its admin port"
-        problems.append(Problem(Kind.CATALOG_BEHIND, "", text, advice))
+        problems.append(Problem(ProblemKind.CATALOG_BEHIND, "", text, advice))
     level = Level.DOWN if down else Level.DEGRADED if problems else Level.OK
-    return Verdict(level, tuple(problems), max(view.together - view.quorum, 0))
+    return HealthVerdict(level, tuple(problems), max(view.together - view.quorum, 0))
 
 
-def _judge_groups(groups: Sequence[ClusterView]) -> Verdict:
+def _judge_groups(groups: Sequence[ClusterView]) -> HealthVerdict:
     worst_first = sorted(((one.group, judge(one)) for one in groups), key=lambda pair: -list(Level).index(pair[1].level))
     problems = _joined([*[(number, verdict.problems) for number, verdict in worst_first], *_of_mirrors(groups)])
     level = Level.DEGRADED if problems and worst_first[0][1].level is Level.OK else worst_first[0][1].level
-    return Verdict(level, problems, min(verdict.may_lose for _, verdict in worst_first))
+    return HealthVerdict(level, problems, min(verdict.may_lose for _, verdict in worst_first))
 
 
 def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
@@ -375,7 +381,7 @@ def _lacks_group(mirror: changelog_pb2.KnownMirror) -> Problem:
     if mirror.in_part:
         advice = "a mirror that was created with --volume cannot follow several Raft groups; replace it by one of all volumes"
     text = f"its volumes are missing or outdated at the mirror {mirror.cluster[:8]} at {mirror.source}"
-    return Problem(Kind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
+    return Problem(ProblemKind.MIRROR_LACKS_GROUP, mirror.site, text, f"{advice}. If it is gone, run `keelfs mirror forget`")
 
 
 def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem, ...]:
@@ -394,12 +400,12 @@ def summary(view: ClusterView) -> str:
     return f"{working} of {len(verdicts)} Raft groups work"
 
 
-def judge_silence(addresses: Sequence[str], *, is_further: bool = False) -> Verdict:
+def judge_silence(addresses: Sequence[str], *, is_further: bool = False) -> HealthVerdict:
     """The verdict if no node answers at these addresses, so that there is no view. `is_further`: not the first Raft group."""
     where = f"at {', '.join(addresses)}" if addresses else "that is known without the first group"
     advice = "start its nodes. If they run, their logs say why this group does not" if is_further else _start("the nodes")
-    problem = Problem(Kind.NO_LEADER, "", f"no node answers {where}", advice)
-    return Verdict(Level.DOWN, (problem,), 0)
+    problem = Problem(ProblemKind.NO_LEADER, "", f"no node answers {where}", advice)
+    return HealthVerdict(Level.DOWN, (problem,), 0)
 
 
 def _of_quorum(view: ClusterView) -> Iterator[Problem]:
@@ -414,17 +420,20 @@ def _of_quorum(view: ClusterView) -> Iterator[Problem]:
         advice = _reconnect(view)
     if not view.leader:
         yield Problem(
-            Kind.NO_LEADER, "", f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}", advice
+            ProblemKind.NO_LEADER, "", f"there is no leader: {voters - len(silent)} of {voters} voters answer, {needed}", advice
         )
     elif view.together < view.quorum:
         yield Problem(
-            Kind.NO_MAJORITY, "", f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}", advice
+            ProblemKind.NO_MAJORITY,
+            "",
+            f"the leader {view.leader} reaches {view.together} of {voters} voters, {needed}",
+            advice,
         )
 
 
 def _has_moved(node: NodeView, view: ClusterView) -> Problem:
     text = f"{node.name} is at {node.client} now, and the cluster knows it at another address"
-    return Problem(Kind.NODE_MOVED, node.name, text, _reconnect(view))
+    return Problem(ProblemKind.NODE_MOVED, node.name, text, _reconnect(view))
 
 
 def _reconnect(view: ClusterView) -> str:
@@ -441,29 +450,32 @@ def _start(names: str) -> str:
 def _of_voter(node: NodeView, leader: str) -> Iterator[Problem]:
     name = node.name
     if not node.answers:  # that it is also disconnected and behind follows from this
-        yield Problem(Kind.NODE_SILENT, name, f"{name} does not answer at {node.admin}", _start(name))
+        yield Problem(ProblemKind.NODE_SILENT, name, f"{name} does not answer at {node.admin}", _start(name))
         return
     if node.node_id and node.node_id != node.incarnation:
         advice = "remove it, and add it again with an empty directory"
-        yield Problem(Kind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
+        yield Problem(ProblemKind.NODE_WRONG_DATA, name, f"{name} at {node.admin} does not have this member's data", advice)
     if leader and not node.reachable:
         advice = f"check the network and the certificates between {name} and the leader"
-        yield Problem(Kind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
+        yield Problem(ProblemKind.NODE_DISCONNECTED, name, f"{name} is not connected to the leader {leader}", advice)
     elif node.lag is not None and node.lag > LAG_MAX:
         advice = f"wait for {name} to catch up. If the lag grows, check the disk and network there"
-        yield Problem(Kind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind the leader", advice)
+        yield Problem(ProblemKind.NODE_BEHIND, name, f"{name} is {node.lag} entries behind the leader", advice)
     if node.read_only:
         advice = f"check the free disk space and the log of {name}"
-        yield Problem(Kind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
+        yield Problem(ProblemKind.NODE_READ_ONLY, name, f"{name} is read-only: {node.read_only_reason}", advice)
 
 
 def _of_volumes(view: ClusterView) -> Iterator[Problem]:
     for name in view.damaged:
         yield Problem(
-            Kind.VOLUME_DAMAGED, name, f"volume {name!r} is damaged and read-only", "repair it with `keelfs fsck --repair`"
+            ProblemKind.VOLUME_DAMAGED,
+            name,
+            f"volume {name!r} is damaged and read-only",
+            "repair it with `keelfs fsck --repair`",
         )
     for why in view.stores_lost:  # the server's own sentence, which names the volume and the remedy
-        yield Problem(Kind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
+        yield Problem(ProblemKind.STORE_LOST, "", why, "first find out whether the other cluster still runs")
     if view.backups is not None:
         yield from protection.problems(view.backups)
 
@@ -474,7 +486,7 @@ def _has_caught_up(node: NodeView) -> bool:
 
 def _without_vote(name: str) -> Problem:
     advice = f"make it a voter with `keelfs cluster promote {name}`"
-    return Problem(Kind.NODE_WITHOUT_VOTE, name, f"{name} has caught up but has no vote", advice)
+    return Problem(ProblemKind.NODE_WITHOUT_VOTE, name, f"{name} has caught up but has no vote", advice)
 
 
 def of_mirror(mirror: changelog_pb2.MirrorStatusReply) -> Problem | None:
@@ -485,4 +497,4 @@ def of_mirror(mirror: changelog_pb2.MirrorStatusReply) -> Problem | None:
     text = f"is {age_text(behind_ms // 1000)} behind its source"
     if mirror.trouble or mirror.data_trouble:
         text = "does not follow its source" if mirror.trouble else "cannot keep a copy of its source's data"
-    return Problem(Kind.MIRROR_BEHIND, "", f"this mirror {text}", "see the details with `keelfs mirror status`")
+    return Problem(ProblemKind.MIRROR_BEHIND, "", f"this mirror {text}", "see the details with `keelfs mirror status`")

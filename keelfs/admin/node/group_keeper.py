@@ -54,7 +54,7 @@ _COPY_AGAIN_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class ClusterLayout:
     """What this node's replica of the first group says."""
 
     groups: Mapping[int, Group]
@@ -82,9 +82,9 @@ class FirstGroup(Protocol):
 
     data: Path
     settings: NodeSettings  # without a peer address on a single server
-    layout: Layout  # it may be stale
+    layout: ClusterLayout  # it may be stale
 
-    def confirmed(self) -> Layout:
+    def confirmed(self) -> ClusterLayout:
         """The layout, with every change that was acknowledged before the call. Raises ClientError."""
 
 
@@ -111,7 +111,7 @@ class GroupKeeper(threading.Thread):
         self._ending = ending
         self._made = group_directory.settings(first.settings, group)
         self._directory = group_directory.path(first.data, group)
-        self._handover = group_rules.Handover(group)
+        self._handover = group_rules.LeaderHandover(group)
         self._departures = group_rules.Departures()
         self._own = client_of(self._made, self._made.told_admin)
 
@@ -211,7 +211,7 @@ class GroupKeeper(threading.Thread):
         else:
             self._join(layout)
 
-    def _is_first_to_copy(self, layout: Layout) -> bool:
+    def _is_first_to_copy(self, layout: ClusterLayout) -> bool:
         """Whether this node is the mirror's first voter, and all others run without the group. A machine that has replaced the
         first voter must join instead."""
         if min(one.name for one in layout.members if one.voter) != self._made.name:
@@ -243,7 +243,7 @@ class GroupKeeper(threading.Thread):
             self._ending.wait(_COPY_AGAIN_S)
             raise ClientError(f"it could not be copied with: {command(*words)}")
 
-    def _join(self, layout: Layout) -> None:
+    def _join(self, layout: ClusterLayout) -> None:
         led = self._led(layout)
         make_directory(self._directory, strict=True)
         with closing(client_of(self._made, _leader(led).admin)) as leader:
@@ -269,7 +269,7 @@ class GroupKeeper(threading.Thread):
             return True
         return False
 
-    def _leaving(self, layout: Layout, seen: admin_pb2.MembersReply) -> str:
+    def _leaving(self, layout: ClusterLayout, seen: admin_pb2.MembersReply) -> str:
         """The member that this node should remove, or ""."""
         departed = self._departures.due(layout.roles, seen, time.monotonic())
         return (
@@ -290,7 +290,7 @@ class GroupKeeper(threading.Thread):
             aside = group_directory.set_aside(self._first.data, self._group)
             _log.info("this node has left a Raft group; you may delete its data", group=self._group, directory=str(aside))
 
-    def _led(self, layout: Layout) -> admin_pb2.MembersReply:
+    def _led(self, layout: ClusterLayout) -> admin_pb2.MembersReply:
         """The members as the group's leader sees them. Raises ClientError."""
         why = "none of its nodes leads"
         for member in sorted(layout.members, key=lambda one: one.name != self._last_leader):  # a silent node costs _ASK_S

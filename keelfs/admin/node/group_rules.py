@@ -87,7 +87,7 @@ def preferred(group: int, reply: admin_pb2.MembersReply) -> str:
     return voters[(group - 1) % len(voters)] if voters else ""
 
 
-class Handover:
+class LeaderHandover:
     """Decides when this node gives the leadership of one group to the preferred node. Times are monotonic seconds."""
 
     def __init__(self, group: int) -> None:

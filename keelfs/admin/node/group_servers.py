@@ -25,7 +25,7 @@ from keelfs.raft.errors import ReplicationError
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from keelfs.admin.node.group_keeper import GroupKeeper, Layout
+    from keelfs.admin.node.group_keeper import ClusterLayout, GroupKeeper
     from keelfs.metaserver.config import ServerConfig
     from keelfs.metaserver.server import Server
 
@@ -40,7 +40,7 @@ class GroupServers:
     """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is called once, when
     each group that the node knows at its start serves or has failed to start, or after _READY_S."""
 
-    layout: Layout
+    layout: ClusterLayout
     _server: Server
     _loop: asyncio.AbstractEventLoop
 
@@ -137,16 +137,16 @@ class GroupServers:
             groups.add_up_to(client, count)
         group_directory.want(self.data, 0)
 
-    def _layout(self) -> Layout:
-        from keelfs.admin.node.group_keeper import Layout
+    def _layout(self) -> ClusterLayout:
+        from keelfs.admin.node.group_keeper import ClusterLayout
 
         resources = self._server.resources
         groups = {one.number: one for one in catalog.sound_groups(resources.store)}
         is_mirror = mirror.find(resources.store) is not None
-        return Layout(groups, resources.members(), resources.replicator.identity.node_id, is_mirror)
+        return ClusterLayout(groups, resources.members(), resources.replicator.identity.node_id, is_mirror)
 
-    def confirmed(self) -> Layout:
-        async def read() -> Layout:
+    def confirmed(self) -> ClusterLayout:
+        async def read() -> ClusterLayout:
             async with asyncio.timeout(_CONFIRM_S):
                 await self._server.resources.replicator.read_barrier()
             return self._layout()

@@ -21,7 +21,7 @@ from keelfs.raft.image.file import FILE_MAX, ImageDamaged
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
+class DownloadedImage:
     index: int
     size: int
     checksum: str  # hexadecimal
@@ -33,7 +33,7 @@ def download(
     *,
     replace: bool = False,
     progress: Progress = silent,
-) -> Saved:
+) -> DownloadedImage:
     """Write the pieces to `target`. `progress` counts bytes. Raises ClientError."""
     if os.path.lexists(target) and not replace:
         raise ClientError(f"{target} exists; give --force to replace it, or another name")
@@ -68,7 +68,7 @@ def download(
         draft.unlink(missing_ok=True)
 
 
-def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> Saved:
+def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> DownloadedImage:
     """Read and verify the whole file. Raises ClientError."""
     with open_image(file) as reader:
         try:
@@ -78,4 +78,4 @@ def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> S
             raise ClientError(f"the state image is damaged: {error}; try again") from error
         except OSError as error:
             raise ClientError(f"cannot read {file}: {error.strerror}") from error
-        return Saved(reader.header.index, reader.size, reader.checksum.hex())
+        return DownloadedImage(reader.header.index, reader.size, reader.checksum.hex())

@@ -42,7 +42,7 @@ from keelfs.raft.log import identity as identities
 from keelfs.raft.log.base import FILE_NAME as BASE_NAME
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.hard_state import FILE_NAME as HARD_STATE_NAME
-from keelfs.raft.log.identity import Identity
+from keelfs.raft.log.identity import NodeIdentity
 from keelfs.raft.log.matching import SINGLE_TERM
 from keelfs.raft.log.reserve import FILE_NAME as RESERVE_NAME
 from keelfs.raft.membership import Membership
@@ -134,7 +134,7 @@ def _found(directory: Path, made: NodeSettings, index: int, term: int = SINGLE_T
     return found_cluster(disk, path, made.member(identity.node_id), state_index=index, state_term=term)
 
 
-def join(directory: Path, made: NodeSettings, cluster_id: str) -> Identity:
+def join(directory: Path, made: NodeSettings, cluster_id: str) -> NodeIdentity:
     """Prepare an empty directory for the cluster. May be repeated until the node is started. Raises ClientError."""
     check_settings(directory, made)
     with explained(directory), _with_settings(directory, made):

@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 
 
-class Kind(enum.StrEnum):
+class ProblemKind(enum.StrEnum):
     """The values appear in JSON (docs/reference/json.md)."""
 
     NO_LEADER = "no-leader"
@@ -36,7 +36,7 @@ class Problem:
     """`subject` names a node, volume or client; it is empty for the whole cluster. `text` says what is wrong, and `advice` what
     to do. Both start in lower case and have no full stop; commands in them stand between backticks."""
 
-    kind: Kind
+    kind: ProblemKind
     subject: str
     text: str
     advice: str

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from keelfs.admin.node.problems import Kind, Problem
+from keelfs.admin.node.problems import Problem, ProblemKind
 from keelfs.base.console import age_text, counted
 from keelfs.core.cluster import backups
 from keelfs.metaserver.mirror import site_loss
@@ -123,7 +123,9 @@ def problems(group: GroupBackups) -> Iterator[Problem]:
     for one in group.volumes:
         if one.error:
             text = f"volume {one.volume} gets no earlier backups: {one.error}"
-            yield Problem(Kind.BACKUP_MISSING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now")
+            yield Problem(
+                ProblemKind.BACKUP_MISSING, one.volume, text, "the leader keeps trying; `keelfs backup run` tries now"
+            )
 
 
 def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
@@ -132,7 +134,7 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
     if status.belong_in:
         text = f"the promotion of this mirror is unfinished: its backups still go to its source's store, {status.store}"
         advice = f"run `keelfs mirror promote` again, which moves them to {status.belong_in}"
-        yield "the backups still go to the source's store", Problem(Kind.BACKUP_MISSING, "", text, advice)
+        yield "the backups still go to the source's store", Problem(ProblemKind.BACKUP_MISSING, "", text, advice)
     if status.error or lag_s > LAG_MAX_S:
         why = status.error or f"{status.store} is too slow, or does not answer"
         advice = (
@@ -141,30 +143,30 @@ def _group_problems(group: GroupBackups) -> Iterator[tuple[str, Problem]]:
         )
         what = f"the backups lack the last {age_text(lag_s)}" if lag_s else "the backups do not work"
         text = f"{what if status.has_state else 'the backups lack a current state'}: {why}"
-        yield status.error or "the backups are behind", Problem(Kind.BACKUP_MISSING, "", text, advice)
+        yield status.error or "the backups are behind", Problem(ProblemKind.BACKUP_MISSING, "", text, advice)
     elif not status.store and group.volumes:
         which = f"volume {group.volumes[0].volume}" if len(group.volumes) == 1 else counted(len(group.volumes), "", "volumes")
         text = f"no backup protects {which} against the loss of the servers"
-        yield "no backups are set up", Problem(Kind.BACKUP_MISSING, "", text, "run `keelfs backup setup --store STORE`")
+        yield "no backups are set up", Problem(ProblemKind.BACKUP_MISSING, "", text, "run `keelfs backup setup --store STORE`")
     age_s = backups.unrehearsed_s(group.now_s, rehearsed_s=status.rehearsed_s, since_s=status.since_s)
     if status.rehearsal_error:
         text = f"the last rehearsal of a restore has failed: {status.rehearsal_error}"
         advice = "see the details with `keelfs backup verify`; the leader replaces a damaged latest state"
-        yield "the last rehearsal has failed", Problem(Kind.REHEARSAL_FAILED, "", text, advice)
+        yield "the last rehearsal has failed", Problem(ProblemKind.REHEARSAL_FAILED, "", text, advice)
     elif status.store and age_s > UNREHEARSED_MAX_S:
         text = f"no restore was rehearsed for {age_text(age_s)}"
         advice = "run `keelfs backup verify`, and check the leader's log and its option --rehearsal-interval"
-        yield "a rehearsal is overdue", Problem(Kind.REHEARSAL_FAILED, "", text, advice)
+        yield "a rehearsal is overdue", Problem(ProblemKind.REHEARSAL_FAILED, "", text, advice)
 
 
 def warnings(group: GroupBackups, mirrors: Iterable[changelog_pb2.KnownMirror]) -> tuple[Problem, ...]:
     found = []
     if text := group.status.rehearsal_warning:
         advice = "run `keelfs backup verify` where all stores can be reached"
-        found.append(Problem(Kind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice))
+        found.append(Problem(ProblemKind.REHEARSAL_FAILED, "", f"the last rehearsal of a restore warns: {text}", advice))
     for one in mirrors:
         if one.covers and (late := _lateness(one)):
             text = f"the mirror {one.cluster[:8]} at {one.source}, which protects against the loss of this site, {late}"
             advice = "run `keelfs mirror status` there. If it is gone, run `keelfs mirror forget`"
-            found.append(Problem(Kind.MIRROR_BEHIND, one.site, text, advice))
+            found.append(Problem(ProblemKind.MIRROR_BEHIND, one.site, text, advice))
     return tuple(found)

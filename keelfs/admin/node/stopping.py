@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.config.mounted import MountRecord
-from keelfs.config.target import Mount, keelfs_mounts
+from keelfs.config.target import MountTableEntry, keelfs_mounts
 
 
 def stop(directory: Path) -> list[str]:
@@ -72,7 +72,7 @@ def _children(process: int) -> Sequence[int]:
     return ()
 
 
-def _is_of(mount: Mount, volume: VolumeUrl, *, or_other: bool) -> bool:
+def _is_of(mount: MountTableEntry, volume: VolumeUrl, *, or_other: bool) -> bool:
     """Whether the mount belongs to this volume, `or_other` one of its servers. Its source need not be a URL."""
     try:
         url = VolumeUrl.parse(mount.source)

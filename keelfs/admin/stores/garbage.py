@@ -11,7 +11,7 @@ from typing import IO, TYPE_CHECKING, Final
 from keelfs.base.errors import ClientError
 from keelfs.base.saved_steps import UNSAVED, SavedSteps
 from keelfs.objects import garbage
-from keelfs.objects.garbage import Finding, Keys, Needed, SliceSet, Tally
+from keelfs.objects.garbage import GarbageReport, Keys, Needed, SliceSet, Tally
 from keelfs.objects.object_store import ObjectInfo, store_errors
 from keelfs.objects.stores import open_store
 
@@ -45,7 +45,7 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
 
 def find(
     url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str], steps: SavedSteps = UNSAVED
-) -> Finding:
+) -> GarbageReport:
     """As garbage.find, for the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
     objects. Each range of keys is a step. Its result stays true, because a leaked object is never needed again.
     Raises ClientError, OSError."""

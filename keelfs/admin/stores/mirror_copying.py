@@ -43,10 +43,10 @@ from keelfs.base.rate import Pace
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.core.cluster import chosen, positions
 from keelfs.core.cluster.catalog import FIRST
-from keelfs.core.cluster.chosen import Part
+from keelfs.core.cluster.chosen import Coverage
 from keelfs.objects import garbage, ownership, policies, sharing
 from keelfs.objects.block import BlockId
-from keelfs.objects.copying import Outcome, copy_block
+from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.garbage import SliceSet
 from keelfs.objects.inventory import Inventory
 from keelfs.objects.layout import ObjectNames, block_size
@@ -78,7 +78,7 @@ class Slice(NamedTuple):
     volume: int
 
 
-class Place(NamedTuple):
+class StorePair(NamedTuple):
     """The store that has the blocks of a volume's slices, and the store to copy them to."""
 
     source: str
@@ -102,7 +102,7 @@ class BlockOutcome(NamedTuple):
     slice: Slice
     key: str
     size: int
-    outcome: Outcome
+    outcome: CopyOutcome
 
 
 class Copied(NamedTuple):
@@ -166,7 +166,7 @@ class MirrorCopier:
         self._sleep = sleep
         self._stores: dict[str, ObjectStore] = {}
         self._previous: dict[str, str] = {}  # the previous store of each source, while it moves its data
-        self._places: dict[int, Place | None] = {}  # None: the volume's data is not copied
+        self._places: dict[int, StorePair | None] = {}  # None: the volume's data is not copied
         self._store = ""  # the mirror's own
         self._only: tuple[str, ...] = ()  # whose data is copied, in the form of keelfs/core/cluster/chosen.py
         self._group = FIRST
@@ -252,10 +252,10 @@ class MirrorCopier:
         found = policies.check(self._store, prefixes=_sources(self._copied())) if self._store else []
         return next((one.text for one in found if one.is_fatal), "")
 
-    def _share(self, place: Place, prefix: str) -> None:
+    def _share(self, place: StorePair, prefix: str) -> None:
         _copy_notes(self._open(place.source), self._open(place.target), prefix)
 
-    def _inventory(self, place: Place, prefix: str) -> Inventory:
+    def _inventory(self, place: StorePair, prefix: str) -> Inventory:
         take = partial(Inventory, prefix, place.block_bytes, compressed=place.objects.compressed)
         return self._insist(lambda: take(self._open(place.target).list(f"{prefix}/chunks/")))
 
@@ -270,12 +270,12 @@ class MirrorCopier:
     # --- stores ---
 
     def _learn_places(self) -> None:
-        places: dict[int, Place | None] = {0: None}  # files that were not chosen
+        places: dict[int, StorePair | None] = {0: None}  # files that were not chosen
         self._places = places | {volume.id: self._place_of(volume) for volume in self._client.own_volumes()}
         if self._store:
             self._insist(lambda: mirror_store.note_prefixes(self._open(self._store), self._group, _sources(self._copied())))
 
-    def _place_of(self, volume: admin_pb2.Volume) -> Place | None:
+    def _place_of(self, volume: admin_pb2.Volume) -> StorePair | None:
         settings = VolumeSettings.parse(volume.settings_json)
         if self._store:
             source, target = settings.store_url, self._store
@@ -283,14 +283,14 @@ class MirrorCopier:
         else:
             source = settings.previous_store if self._before is None else self._before.get(volume.name, "")
             target = settings.store_url
-        is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Part.NONE
-        return Place(source, target, settings.objects(volume.name), settings.block_bytes) if is_copied else None
+        is_copied = source and not volume.destroyed and chosen.of_volume(self._only, volume.name) is not Coverage.NONE
+        return StorePair(source, target, settings.objects(volume.name), settings.block_bytes) if is_copied else None
 
-    def _copied(self) -> list[Place]:
+    def _copied(self) -> list[StorePair]:
         """The places of the volumes whose data is copied."""
         return [place for place in self._places.values() if place is not None]
 
-    def _place(self, volume: int) -> Place | None:
+    def _place(self, volume: int) -> StorePair | None:
         """Where to copy a volume's data. None: its data is not copied, or the volume no longer exists."""
         if volume not in self._places:
             self._learn_places()  # a new one
@@ -341,24 +341,24 @@ class MirrorCopier:
             running.discard(future)
             fate = future.result()
             self._pending_bytes -= fate.size
-            if fate.outcome is Outcome.COPIED:
+            if fate.outcome is CopyOutcome.COPIED:
                 self.blocks += 1
                 self.bytes += fate.size
-            elif fate.outcome is Outcome.THERE:
+            elif fate.outcome is CopyOutcome.THERE:
                 self.there += 1
             else:
                 self._lost[fate.key] = fate
 
-    def _copy_block(self, one: Slice, index: int, place: Place) -> BlockOutcome:
+    def _copy_block(self, one: Slice, index: int, place: StorePair) -> BlockOutcome:
         """Copy one block. Runs in a thread."""
         size = block_size(one.size, index, place.block_bytes)
         key = place.objects.key(one.number, index, size)
         wanted = place.objects.block(key)
 
-        def copy() -> Outcome:
+        def copy() -> CopyOutcome:
             source, prefix = self._open(place.source), place.objects.prefix
             outcome = copy_block(source, self._open(place.target), key, wanted, self._pace, deep=self._deep)
-            if outcome is Outcome.MISSING and self._store and not _has_volume(source, prefix):
+            if outcome is CopyOutcome.MISSING and self._store and not _has_volume(source, prefix):
                 why = f"{place.source} has nothing below {prefix}/, so on this machine it is not the source's store"
                 raise ObjectStoreError(why, transient=False)
             return outcome
@@ -505,7 +505,7 @@ def _has_volume(store: ObjectStore, prefix: str) -> bool:
     return any(store.list(f"{prefix}/{sharing.FOLDER}/")) or any(store.list(f"{prefix}/"))
 
 
-def _sources(places: Iterable[Place]) -> dict[str, str]:
+def _sources(places: Iterable[StorePair]) -> dict[str, str]:
     """The source's store that has the objects, by prefix."""
     return {prefix: place.source for place in places for _, prefix in place.objects.prefixes()}
 

@@ -20,7 +20,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient, own_cred
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import SCHEME, BelowJunction, VolumeUrl
 from keelfs.config.target import inode_at
 from keelfs.core.inode.inode_flags import JUNCTION
@@ -42,7 +42,7 @@ _NEXT: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ClonePath:
     """A path that the user gave. `url` is that of its mount, or else its volume without a path."""
 
     text: str
@@ -57,33 +57,35 @@ class Cloned:
     inodes: int
 
 
-def existing(text: str) -> Place:
+def existing(text: str) -> ClonePath:
     """An existing file or directory to clone. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
-        return Place(text, replace(url, subdir=b""), 0, _names(url))
-    return Place(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
+        return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
+    return ClonePath(text, *inode_at(text, _INSTEAD, may_be_link=True), ())
 
 
-def to_be(text: str) -> Place:
+def to_be(text: str) -> ClonePath:
     """A name for the clone. Raises ClientError."""
     if text.startswith(SCHEME):
         url = VolumeUrl.parse(text)
         if not url.subdir:
             raise ClientError(f"{text} is the root of a volume; add the name of the clone", exit_code=ExitCode.USAGE)
-        return Place(text, replace(url, subdir=b""), 0, _names(url))
+        return ClonePath(text, replace(url, subdir=b""), 0, _names(url))
     above, name = os.path.split(os.path.abspath(text))
-    return Place(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
+    return ClonePath(text, *inode_at(above, _INSTEAD), (os.fsencode(name),))
 
 
-def require_one_volume(source: Place, target: Place) -> None:
+def require_one_volume(source: ClonePath, target: ClonePath) -> None:
     """Check that both paths are in one volume, because a clone shares its data with the source. Raises ClientError."""
     one, other = source.url, target.url
     if one.volume != other.volume or not set(one.addresses) & set(other.addresses):
         raise ClientError(f"{source.text} and {target.text} are in different volumes, which cannot share data; copy it with cp")
 
 
-async def clone(source: Place, target: Place, access: Access, on_progress: Callable[[int, int], None]) -> Cloned:
+async def clone(
+    source: ClonePath, target: ClonePath, access: ConnectionSecurity, on_progress: Callable[[int, int], None]
+) -> Cloned:
     """Create the clone. `on_progress(done, total)` is called from time to time during a long clone. Raises ClientError."""
     client = await _connect(source, target, access)
     try:
@@ -115,7 +117,7 @@ async def clone(source: Place, target: Place, access: Access, on_progress: Calla
         await client.close()
 
 
-async def wait_until_seen(target: Place, ino: int) -> None:
+async def wait_until_seen(target: ClonePath, ino: int) -> None:
     """Wait until the mount knows the new name, so that the next command finds it."""
     if target.text.startswith(SCHEME):
         return
@@ -129,7 +131,7 @@ async def wait_until_seen(target: Place, ino: int) -> None:
         await asyncio.sleep(0.01)
 
 
-async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
+async def _connect(source: ClonePath, target: ClonePath, access: ConnectionSecurity) -> MetaClient:
     """Attach at the deepest directory that holds both mounts, because a grant may allow no more."""
     name = f"{socket.gethostname()}: keelfs file clone (process {os.getpid()})"
     url = replace(source.url, subdir=os.path.commonpath([source.url.subdir, target.url.subdir]))
@@ -145,7 +147,7 @@ async def _connect(source: Place, target: Place, access: Access) -> MetaClient:
         raise ClientError(why, exit_code=error.exit_code, errno=error.errno) from error
 
 
-async def _find(client: MetaClient, cred: pb.Cred, place: Place, names: tuple[bytes, ...]) -> int:
+async def _find(client: MetaClient, cred: pb.Cred, place: ClonePath, names: tuple[bytes, ...]) -> int:
     ino = place.ino or client.root
     for depth, name in enumerate(names, 1):
         found = await client.read(pb.Request(lookup=pb.Lookup(parent=ino, name=name, cred=cred)))

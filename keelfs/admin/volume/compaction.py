@@ -28,7 +28,7 @@ from keelfs.client.data.volume_store import VolumeStore
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.tree import trash
 from keelfs.objects import ownership
@@ -36,7 +36,7 @@ from keelfs.objects.garbage import SliceSet
 from keelfs.objects.key_source import KeySource
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError, store_errors
 from keelfs.objects.ownership import OwnerId
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
 from keelfs.protos import meta_pb2 as pb
 
 _FILES_AT_ONCE: Final = 8
@@ -52,7 +52,7 @@ class Start(NamedTuple):
     path: bytes  # for people
 
 
-class Report:
+class CompactionReport:
     """The progress so far."""
 
     def __init__(self) -> None:
@@ -87,11 +87,11 @@ class Compaction:
         self._block_bytes = settings.block_bytes
         self._dry_run = dry_run
         self._is_first_walk = True
-        self.report = Report()
+        self.report = CompactionReport()
         self._survey = PackSurvey(settings)
         self._repacker = Repacker(compactor, settings.block_bytes, self.report.add, dry_run=dry_run)
 
-    async def run(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> Report:
+    async def run(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> CompactionReport:
         """See `compact`."""
         await self._walk(meta, start, advance)
         self._is_first_walk = False
@@ -104,7 +104,7 @@ class Compaction:
         self.report.skipped_packs = self._survey.skipped
         return self.report
 
-    async def _walk(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> None:
+    async def _walk(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> None:
         files, taking = _files(meta, start, self.report), asyncio.Lock()
 
         async def work() -> None:
@@ -165,7 +165,7 @@ class Rewriting(Compaction, abc.ABC):
         self._has_found = False
         self._keeps_sharing = True
 
-    async def run(self, meta: MetaClient, start: Start, advance: Callable[[Report], None]) -> Report:
+    async def run(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> CompactionReport:
         for _ in range(_REWRITING_WALKS):
             self._survey, self._has_found = PackSurvey(self._settings, self._must_move), False
             await super().run(meta, start, advance)
@@ -176,7 +176,7 @@ class Rewriting(Compaction, abc.ABC):
         return self.report
 
     @abc.abstractmethod
-    def _must_move(self, one: Extent) -> bool: ...
+    def _must_move(self, one: SliceExtent) -> bool: ...
 
     async def _examine(self, ino: int, chunk: int) -> ChunkMap:
         """The map of a chunk. Afterwards `_must_move` knows its extents."""
@@ -208,7 +208,7 @@ class Reencryption(Rewriting):
         self._objects = settings.objects
         self._keyring = keyring
 
-    def _must_move(self, one: Extent) -> bool:
+    def _must_move(self, one: SliceExtent) -> bool:
         if one.inline or one.slice == ZEROS:
             return one.inline
         return self._keyring.is_outdated(self._objects.block(self._objects.key(one.slice, 0, 1)))
@@ -224,7 +224,7 @@ class CopyingSources(Rewriting):
         self._store = store
         self._examined, self._in_place = SliceSet(), SliceSet()
 
-    def _must_move(self, one: Extent) -> bool:
+    def _must_move(self, one: SliceExtent) -> bool:
         return one.slice in self._in_place
 
     async def _examine(self, ino: int, chunk: int) -> ChunkMap:
@@ -243,14 +243,14 @@ class CopyingSources(Rewriting):
 
 async def compact(
     start: Start,
-    access: Access,
-    advance: Callable[[Report], None] = lambda report: None,
+    access: ConnectionSecurity,
+    advance: Callable[[CompactionReport], None] = lambda report: None,
     *,
     dry_run: bool = False,
     keys: KeySource | None = None,
     reencrypt: bool = False,
     copy_sources: bool = False,
-) -> Report:
+) -> CompactionReport:
     """Compact everything from `start` down, or `reencrypt` it, or `copy_sources` into the volume.
     `advance` is called after each file. Raises ClientError if it cannot begin."""
     async with contextlib.AsyncExitStack() as stack:
@@ -293,7 +293,7 @@ async def _prepare(
     return store, (path.compactor(), service, settings)
 
 
-async def _files(meta: MetaClient, start: Start, report: Report) -> AsyncIterator[tuple[bytes, Attr]]:
+async def _files(meta: MetaClient, start: Start, report: CompactionReport) -> AsyncIterator[tuple[bytes, Attr]]:
     """Every regular file from the start down, with its attributes."""
     try:
         first = await _first(meta, start)

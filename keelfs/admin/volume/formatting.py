@@ -19,7 +19,7 @@ from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.config.settings import settings as site_settings
 from keelfs.objects import policies
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.object_store import (
     NoCredentials,
@@ -59,7 +59,7 @@ def _probe(store: ObjectStore, url: str) -> None:
     except ObjectStoreError as error:
         if is_local(url) or error.transient or isinstance(error, NoCredentials | ObjectStoreFull):
             raise
-        bucket, checks = Bucket.of(url), list[str]()
+        bucket, checks = BucketUrl.of(url), list[str]()
         if isinstance(error, ObjectDenied):
             checks.append(f"the credentials ({bucket.cloud.credentials}) are right, and may write, read and delete")
         if options := [name for name, header in bucket.cloud.upload_options.items() if header in dict(bucket.upload_headers)]:

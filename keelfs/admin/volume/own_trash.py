@@ -17,7 +17,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import NS, Attr
 from keelfs.client.session.meta_client import MetaClient, own_cred
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.entry import RENAME_NOREPLACE
 from keelfs.core.model import NAME_MAX
@@ -29,19 +29,19 @@ _DIR: Final = 0o4
 
 
 @contextlib.contextmanager
-def opened(url: VolumeUrl, access: Access) -> Iterator[OwnTrash]:
+def opened(url: VolumeUrl, access: ConnectionSecurity) -> Iterator[SessionTrash]:
     """What was removed below the directory of the URL. Raises ClientError."""
     with asyncio.Runner() as runner:
         client, top = runner.run(attach_nearest(url, access, "trash"))
         try:
-            yield OwnTrash(runner, client, top)
+            yield SessionTrash(runner, client, top)
         except FsError as error:
             raise ClientError(f"cannot read the trash of {url}: {error}", errno=error.errno) from error
         finally:
             runner.run(client.close())
 
 
-async def attach_nearest(url: VolumeUrl, access: Access, command: str) -> tuple[MetaClient, bytes]:
+async def attach_nearest(url: VolumeUrl, access: ConnectionSecurity, command: str) -> tuple[MetaClient, bytes]:
     """Attach at the deepest directory of the URL that still exists. Returns its path too."""
     name = f"{socket.gethostname()}: keelfs {command} (process {os.getpid()})"
     while True:
@@ -53,8 +53,8 @@ async def attach_nearest(url: VolumeUrl, access: Access, command: str) -> tuple[
             url = replace(url, subdir=url.subdir.rpartition(b"/")[0])
 
 
-class OwnTrash:
-    """A trash_view.Source. It acts as this process's user, who gets only its own files unless it is root."""
+class SessionTrash:
+    """A trash_view.TrashSource. It acts as this process's user, who gets only its own files unless it is root."""
 
     assembles = False
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from keelfs.client.blocks.settings import DataSettings
-    from keelfs.objects.slices import ChunkMap, Extent
+    from keelfs.objects.slices import ChunkMap, SliceExtent
 
 #: Extents that may wait for a decision: some 100 MB.
 WAITING_MAX: Final = 200_000
@@ -43,17 +43,17 @@ class HoldingChunk(NamedTuple):
 class LiveRange(NamedTuple):
     """A range of a slice that is in use, and owners that fit into one Repack. The extent's `pos` has no meaning."""
 
-    extent: Extent
+    extent: SliceExtent
     owners: set[HoldingChunk]
 
 
 class PackSurvey:
     """See the module docstring. With `must_move`, it finds the slices of these extents instead, however large and full."""
 
-    def __init__(self, settings: DataSettings, must_move: Callable[[Extent], bool] | None = None) -> None:
+    def __init__(self, settings: DataSettings, must_move: Callable[[SliceExtent], bool] | None = None) -> None:
         self._must_move = must_move
         self._settings = settings
-        self._waiting: dict[int, dict[HoldingChunk, list[Extent]]] = {}  # by slice
+        self._waiting: dict[int, dict[HoldingChunk, list[SliceExtent]]] = {}  # by slice
         self._count = 0  # of the extents in `_waiting`
         self._decided = SliceSet()  # a walk meets a file once for each of its names
         self._first, self._end = 0, ZEROS  # the slice numbers of this walk
@@ -62,7 +62,7 @@ class PackSurvey:
     def add(self, ino: int, chunk: int, known: ChunkMap) -> list[list[LiveRange]]:
         """Record a chunk, whose map has `owners`. Returns the live ranges of each slice that should be repacked now."""
         owner = HoldingChunk(ino, chunk, min(max(len(known.extents), _COST_MIN), COST_MAX))
-        held: dict[int, list[Extent]] = {}
+        held: dict[int, list[SliceExtent]] = {}
         for one in filter(self._is_candidate, known.extents):
             held.setdefault(one.slice, []).append(one)
         found = []
@@ -88,7 +88,7 @@ class PackSurvey:
         self._first, self._end = self._end, ZEROS
         return self._first < ZEROS
 
-    def _is_candidate(self, one: Extent) -> bool:
+    def _is_candidate(self, one: SliceExtent) -> bool:
         if not self._first <= one.slice < self._end or one.slice in self._decided:
             return False
         if self._must_move is not None:
@@ -116,7 +116,7 @@ class PackSurvey:
         self._count -= sum(map(len, self._waiting.pop(number).values()))
 
 
-def _live_ranges(owners: Mapping[HoldingChunk, list[Extent]]) -> list[LiveRange]:
+def _live_ranges(owners: Mapping[HoldingChunk, list[SliceExtent]]) -> list[LiveRange]:
     """The used ranges of one slice, in order. Overlapping extents become one range, so that clones still share their data."""
     live: list[LiveRange] = []
     cost = end = 0  # of the last range

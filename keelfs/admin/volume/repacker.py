@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from keelfs.admin.volume.pack_survey import COST_MAX, HoldingChunk, LiveRange
 from keelfs.base.errors import FsError
 from keelfs.client.data.compactor import Compactor, Gain
-from keelfs.objects.slices import ChunkMap, Extent
+from keelfs.objects.slices import ChunkMap, SliceExtent
 
 
 @dataclass(slots=True)
@@ -22,7 +22,7 @@ class _NewPack:
     """A pack that is being filled. `payload` stays empty in a dry run."""
 
     payload: bytearray = field(default_factory=bytearray)
-    sources: list[Extent] = field(default_factory=list)
+    sources: list[SliceExtent] = field(default_factory=list)
     owners: set[HoldingChunk] = field(default_factory=set)
     cost: int = 0
     gain: Gain = field(default_factory=lambda: Gain(slices=-1))

@@ -38,7 +38,7 @@ class Removed(NamedTuple):
     is_dir: bool
 
 
-class Outcome(NamedTuple):
+class MoveOutcome(NamedTuple):
     """The result of one move."""
 
     path: bytes
@@ -46,7 +46,7 @@ class Outcome(NamedTuple):
     detail: str
 
 
-class Source(Protocol):
+class TrashSource(Protocol):
     """A way to a volume's trash. Paths are from the volume's root, without a leading slash. Methods raise ClientError."""
 
     #: Whether it can move entries into removed directories. If not, a tree is restored from its top down.
@@ -64,7 +64,7 @@ class Source(Protocol):
 
 
 class WholeTrash:
-    """The Source of an administrator."""
+    """The TrashSource of an administrator."""
 
     assembles = True
 
@@ -97,7 +97,7 @@ class WholeTrash:
 class TrashView:
     """The contents of the trash when this object was created."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: TrashSource) -> None:
         self.source = source
         self.items = list(source.removed())
         self._by_ino = {item.ino: item for item in self.items}
@@ -140,7 +140,7 @@ class TrashView:
         """The last of several removed files or directories that had the same name."""
         return list({(item.parent, item.name): item for item in items}.values())
 
-    def restore(self, items: Sequence[Removed], to: int = 0) -> list[Outcome]:
+    def restore(self, items: Sequence[Removed], to: int = 0) -> list[MoveOutcome]:
         """Restore files and directories, with the removed directories above them. `to`: restore into this directory instead of
         the original one. The outcomes include failures."""
         chosen = {item.ino: item for item in items}
@@ -157,7 +157,7 @@ class TrashView:
             part = moves[start : start + MOVES]
             answers = self.source.move([move for _, move in part])
             for (item, _), answer in zip(part, answers, strict=True):
-                outcomes.append(Outcome(self.path(item) or item.name, answer.errno, answer.detail))
+                outcomes.append(MoveOutcome(self.path(item) or item.name, answer.errno, answer.detail))
         return outcomes
 
     @staticmethod

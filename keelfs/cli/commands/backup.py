@@ -29,7 +29,7 @@ from keelfs.protos import admin_pb2
 
 if TYPE_CHECKING:
     from keelfs.admin.backup.rehearsal import Rehearsed
-    from keelfs.admin.backup.source import Source
+    from keelfs.admin.backup.source import OpenedArchive
 
 _SOURCE_HELP = "A volume, a path on a mount, or a server. Without a running cluster: the object store that has the backups."
 SourceArgument = Annotated[str, typer.Argument(metavar="SOURCE", help=_SOURCE_HELP)]
@@ -64,7 +64,9 @@ def _volume_name(source: str) -> str:
 
 
 @contextlib.contextmanager
-def _opened(source: str, admin_at: str, cluster: str, key: Path | None) -> Iterator[tuple[Source, AdminClient | None, str]]:
+def _opened(
+    source: str, admin_at: str, cluster: str, key: Path | None
+) -> Iterator[tuple[OpenedArchive, AdminClient | None, str]]:
     """The archive that SOURCE means. If that names a running cluster, also its client, and the uuid of a named volume."""
     from keelfs.admin.backup import source as sources
 
@@ -290,7 +292,7 @@ def time_ns(text: str) -> int:
     return max(round(when.replace(tzinfo=when.tzinfo or UTC).timestamp() * 1e6) * 1000, 1)
 
 
-def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
+def _restore_volume(source: OpenedArchive, volume: str, backup: str, until_ns: int, url: str, admin_at: str) -> None:
     from keelfs.admin.backup import volume_restore
     from keelfs.admin.backup.source import chosen, why_outdated
     from keelfs.cli.commands.loaded_data import tell_detached
@@ -307,7 +309,7 @@ def _restore_volume(source: Source, volume: str, backup: str, until_ns: int, url
 
 
 def _restore_cluster(
-    source: Source, data: Path, at: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
+    source: OpenedArchive, data: Path, at: NodeAddresses, access: NodeAccess, group: int, until_ns: int, *, force: bool
 ) -> None:
     from keelfs.admin.backup import cluster_restore
     from keelfs.admin.node import node_settings
@@ -315,7 +317,9 @@ def _restore_cluster(
     node = settings_given(at, access) if at.name or at.client else node_settings.read(data)
     if node is None and (at != NO_NODE or access != NodeAccess()):
         raise ClientError("a node of a cluster needs --name and --listen", exit_code=ExitCode.USAGE)
-    done = cluster_restore.restore(source, cluster_restore.Wanted(data, node, group, until_ns, force), byte_progress)
+    done = cluster_restore.restore(
+        source, cluster_restore.ClusterRestoreOptions(data, node, group, until_ns, force), byte_progress
+    )
     what = f"Raft group {group}" if group else "the cluster"
     say(f"{what} is restored in {data}, with {counted(done.volumes, 'volume', 'volumes')}")
     for text in done.summary():

@@ -26,7 +26,7 @@ from keelfs.base.terminal import progress
 _PIECE: Final = 1 << 20
 
 
-class Plan(NamedTuple):
+class BenchPlan(NamedTuple):
     directory: Path
     big_bytes: int
     files: int  # per thread
@@ -39,14 +39,14 @@ class Plan(NamedTuple):
         return 2 + len(_PHASES)
 
 
-class Row(NamedTuple):
+class Measurement(NamedTuple):
     what: str
     value: float
     unit: str  # "MiB/s" or "ops/s"
     p50_ms: float  # of one call
 
 
-def measure(plan: Plan, advance: Callable[[], None]) -> list[Row]:
+def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
     """Run everything in a folder of its own, which is removed afterwards. Raises ClientError."""
     try:
         folder = Path(tempfile.mkdtemp(prefix="keelfs-bench-", dir=plan.directory))
@@ -67,7 +67,7 @@ def measure(plan: Plan, advance: Callable[[], None]) -> list[Row]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _write_big(path: Path, plan: Plan) -> Row:
+def _write_big(path: Path, plan: BenchPlan) -> Measurement:
     piece = os.urandom(_PIECE)
     times = []
     started = time.perf_counter()
@@ -77,10 +77,10 @@ def _write_big(path: Path, plan: Plan) -> Row:
             file.write(piece)
             times.append(time.perf_counter() - before)
         os.fsync(file.fileno())
-    return Row("big file: write + fsync", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
+    return Measurement("big file: write + fsync", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
 
 
-def _read_big(path: Path, plan: Plan) -> Row:
+def _read_big(path: Path, plan: BenchPlan) -> Measurement:
     times = []
     started = time.perf_counter()
     with open(path, "rb", buffering=0) as file:
@@ -89,10 +89,10 @@ def _read_big(path: Path, plan: Plan) -> Row:
             if not file.read(_PIECE):
                 break
             times.append(time.perf_counter() - before)
-    return Row("big file: read", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
+    return Measurement("big file: read", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
 
 
-def _mib(plan: Plan) -> float:
+def _mib(plan: BenchPlan) -> float:
     return max(1, plan.big_bytes // _PIECE)
 
 
@@ -131,7 +131,7 @@ _PHASES: Final = (
 )
 
 
-def _small(what: str, call: Callable[[Path, int], None], folder: Path, plan: Plan) -> Row:
+def _small(what: str, call: Callable[[Path, int], None], folder: Path, plan: BenchPlan) -> Measurement:
     def work(thread: int) -> list[float]:
         mine = folder / f"t{thread}"
         mine.mkdir(exist_ok=True)
@@ -145,7 +145,7 @@ def _small(what: str, call: Callable[[Path, int], None], folder: Path, plan: Pla
     started = time.perf_counter()
     with ThreadPoolExecutor(plan.threads) as pool:
         times = [t for one in pool.map(work, range(plan.threads)) for t in one]
-    return Row(f"{what} ({plan.threads} threads)", len(times) / (time.perf_counter() - started), "ops/s", _p50(times))
+    return Measurement(f"{what} ({plan.threads} threads)", len(times) / (time.perf_counter() - started), "ops/s", _p50(times))
 
 
 def bench(
@@ -159,7 +159,7 @@ def bench(
     as_json: Annotated[bool, typer.Option("--json", help="Write JSON.")] = False,
 ) -> None:
     """Measure how fast a directory is. It may be on any file system."""
-    plan = Plan(directory, parse_size(big), files, threads, parse_size(small))
+    plan = BenchPlan(directory, parse_size(big), files, threads, parse_size(small))
     with progress("benchmark") as bar:
         task = bar.add_task("", total=plan.steps)
         rows = measure(plan, lambda: bar.advance(task))

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from keelfs.base.background import Ready
+from keelfs.base.background import ReadyPipe
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -34,7 +34,7 @@ def cache(
 
     from keelfs.client.cache_member import CacheConfig, serve
 
-    with reporting(Ready(ready_fd)) as ready:
+    with reporting(ReadyPipe(ready_fd)) as ready:
         volume, group = VolumeUrl.parse(url), options.group()
         if group is None or not options.limit_bytes():
             raise ClientError("give --cache-group NAME, and a --cache-size above 0", exit_code=ExitCode.USAGE)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keelfs.base.background import Ready
+from keelfs.base.background import ReadyPipe
 from keelfs.base.console import counted, emit_fields, emit_json, fail, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -22,7 +22,7 @@ from keelfs.config.settings import settings
 from keelfs.config.target import inode_at, settings_for
 
 if TYPE_CHECKING:
-    from keelfs.admin.volume.compaction import Report, Start
+    from keelfs.admin.volume.compaction import CompactionReport, Start
 
 
 def compact(
@@ -48,7 +48,7 @@ def compact(
         why = "--reencrypt and --copy-sources exclude each other; run one after the other"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     start = _start(target)
-    Ready(ready_fd).tell()
+    ReadyPipe(ready_fd).tell()
     report = _run(target, start, dry_run, reencrypt=reencrypt, copy_sources=copy_sources)
     if as_json:
         emit_json(describe(report))
@@ -58,19 +58,19 @@ def compact(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> Report:
+def _run(target: str, start: Start, dry_run: bool, **rewrite: bool) -> CompactionReport:
     from keelfs.admin.volume import compaction
 
     with err.status("looking for files") as status:  # shown on a terminal only
 
-        def advance(report: Report) -> None:
+        def advance(report: CompactionReport) -> None:
             status.update(f"{report.files} files, {size_text(report.gain.copied_bytes)} {'to copy' if dry_run else 'copied'}")
 
         access, keys = settings_for(target).access(start.url.addresses), settings().key_source()
         return asyncio.run(compaction.compact(start, access, advance, dry_run=dry_run, keys=keys, **rewrite))
 
 
-def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
+def _show(report: CompactionReport, dry_run: bool, rewrites: bool) -> None:
     gain = report.gain
     fields = [
         ("files", f"{report.files}, {report.compacted} of them {'to compact' if dry_run else 'compacted'}"),
@@ -91,7 +91,7 @@ def _show(report: Report, dry_run: bool, rewrites: bool) -> None:
         fail(f"{os.fsdecode(path)}: {why}")
 
 
-def describe(report: Report) -> dict[str, Any]:
+def describe(report: CompactionReport) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "files": report.files,

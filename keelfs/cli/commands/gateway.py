@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from keelfs.base import extras
-from keelfs.base.background import Ready
+from keelfs.base.background import ReadyPipe
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -25,7 +25,7 @@ _Url = Annotated[str, typer.Argument(help="The directory to serve: keel://host/v
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class GatewayOptions:
     keys: Annotated[Path, typer.Option(metavar="FILE", help="File with the access keys. Changes take effect within seconds.")]
     https_cert: Annotated[Path | None, typer.Option(help="Serve HTTPS with this certificate.")] = None
     https_key: Annotated[Path | None, typer.Option(help="Private key of that certificate.")] = None
@@ -41,17 +41,17 @@ _Listen = Annotated[str, typer.Option("--listen", help="Address for clients, hos
 _NAMES: Final = {"s3": "S3", "webdav": "WebDAV"}
 
 
-def s3(url: _Url, options: Group[Options], address: _Listen = "127.0.0.1:7440") -> None:
+def s3(url: _Url, options: Group[GatewayOptions], address: _Listen = "127.0.0.1:7440") -> None:
     """Serve a directory over S3, until Ctrl-C. Its subdirectories are the buckets."""
     _serve("s3", url, address, options)
 
 
-def webdav(url: _Url, options: Group[Options], address: _Listen = "127.0.0.1:7441") -> None:
+def webdav(url: _Url, options: Group[GatewayOptions], address: _Listen = "127.0.0.1:7441") -> None:
     """Serve a directory over WebDAV, until Ctrl-C."""
     _serve("webdav", url, address, options)
 
 
-def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
+def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> None:
     extras.require("gateway")
     import uvloop
 
@@ -71,12 +71,12 @@ def _serve(protocol: str, url: str, listen: str, options: Options) -> None:
         def ready() -> None:
             origin = f"{'https' if options.https_cert else 'http'}://{Address(host, listening.getsockname()[1])}"
             say(f"serving {url} over {_NAMES[protocol]} at {origin}")
-            Ready(options.ready_fd).tell()
+            ReadyPipe(options.ready_fd).tell()
 
         uvloop.run(run(config, listening, ready))
 
 
-def _address(listen: str, options: Options) -> tuple[str, int]:
+def _address(listen: str, options: GatewayOptions) -> tuple[str, int]:
     """Raises ClientError if requests would cross a network in plain text by accident."""
     try:
         host, port = split_address("listen", listen)

@@ -28,7 +28,7 @@ from keelfs.objects.volume_settings import VolumeSettings
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from keelfs.objects.garbage import Count, Finding, Needed
+    from keelfs.objects.garbage import GarbageReport, Needed, ObjectCount
     from keelfs.objects.object_store import ObjectStore
     from keelfs.protos.admin_pb2 import SlicesInUsePiece
 
@@ -76,7 +76,7 @@ def gc(
         # A volume that is being loaded does not have all its slices yet.
         adopted = {number: one.prefix for number, one in objects.origins.items() if one.owned and not volume.loading}
         prefixes, store_url = {0: objects.prefix} | adopted, json.loads(volume.settings_json)["store"]
-        findings, removed, workers = {}, garbage.Count(), Processes(processes, count_progress)
+        findings, removed, workers = {}, garbage.ObjectCount(), Processes(processes, count_progress)
         task = "gc", objects.uuid, store_url, prefixes, older_than_s
         steps = stack.enter_context(saved_steps(resume, task, say))
         for origin, prefix in prefixes.items():
@@ -89,7 +89,7 @@ def gc(
                 for origin, found in findings.items():
                     if found.leaked:
                         gone = _remove(store, prefixes[origin], found, partial(metadata, origin))
-                        removed = garbage.Count(removed.objects + gone.objects, removed.bytes + gone.bytes)
+                        removed = garbage.ObjectCount(removed.objects + gone.objects, removed.bytes + gone.bytes)
         steps.finish()
     facts = describe(volume.name, garbage.joined([*findings.values()]), removed)
     if as_json:
@@ -107,10 +107,10 @@ def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
             yield piece
 
 
-def _remove(store: ObjectStore, volume: str, found: Finding, metadata: Callable[[], Needed]) -> Count:
+def _remove(store: ObjectStore, volume: str, found: GarbageReport, metadata: Callable[[], Needed]) -> ObjectCount:
     from keelfs.objects import garbage
 
-    removed = garbage.Count()
+    removed = garbage.ObjectCount()
     with progress("removing") as bar:
         task = bar.add_task("", total=len(found.leaked))
         for removed in garbage.remove(store, volume, found.leaked, metadata):
@@ -118,7 +118,7 @@ def _remove(store: ObjectStore, volume: str, found: Finding, metadata: Callable[
     return removed
 
 
-def describe(volume: str, found: Finding, removed: Count) -> dict[str, Any]:
+def describe(volume: str, found: GarbageReport, removed: ObjectCount) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "volume": volume,

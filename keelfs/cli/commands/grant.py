@@ -23,7 +23,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
-from keelfs.cli.commands.grant_terms import Terms
+from keelfs.cli.commands.grant_terms import TermOptions
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption, JsonOption, ServerArgument
 from keelfs.cli.commands.status import show_sessions
 from keelfs.client.volume_url import SCHEME
@@ -44,7 +44,7 @@ def add(
     target: TargetArgument = "",
     role: Annotated[Role, typer.Option(help="All roles but mount apply to the whole cluster.")] = Role.MOUNT,
     *,
-    terms: Group[Terms],
+    terms: Group[TermOptions],
     quotas: Annotated[bool, typer.Option("--quotas", help="May set the quotas of directories below its own.")] = False,
     sessions: Annotated[int, typer.Option(min=0, help="Most sessions at a time; 0 = the server's default.")] = 0,
     expires: Annotated[str, typer.Option(help="A duration such as 30d, or a date such as 2030-01-31 (UTC).")] = "",

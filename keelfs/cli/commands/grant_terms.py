@@ -15,7 +15,7 @@ from keelfs.core.errors import FsError
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class TermOptions:
     """What a grant or a token allows."""
 
     heading: ClassVar[str] = "Access"

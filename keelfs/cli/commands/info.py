@@ -18,7 +18,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.config.target import Mount, entered, inode_at, located, require_mount
+from keelfs.config.target import MountTableEntry, entered, inode_at, located, require_mount
 from keelfs.objects.slices import ZEROS
 from keelfs.protos import admin_pb2
 from keelfs.protos.attr_layout import VERSION_SHIFT
@@ -106,7 +106,7 @@ def _show(facts: dict[str, Any]) -> None:
         emit_fields([("", "... the file has more chunks than are shown")])
 
 
-def _ask_by_path(client: AdminClient, mount: Mount, what: str) -> admin_pb2.InodeInfoReply:
+def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admin_pb2.InodeInfoReply:
     """Ask about a file on a mount. The mount itself is asked for the inode only if the server cannot follow the path, because
     another mount that holds the directory exclusively would have to return it."""
     volume = VolumeUrl.parse(mount.source).volume

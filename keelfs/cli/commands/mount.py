@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs import __version__
-from keelfs.base.background import Ready, start_in_background
+from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -177,7 +177,7 @@ def mount(
 
     from keelfs.fuseclient.mount import MountConfig
 
-    with reporting(Ready(ready_fd)) as ready:
+    with reporting(ReadyPipe(ready_fd)) as ready:
         config = MountConfig(
             url=parsed,
             source=url,
@@ -208,7 +208,7 @@ def mount(
 
 
 @contextlib.contextmanager
-def reporting(ready: Ready) -> Iterator[Ready]:
+def reporting(ready: ReadyPipe) -> Iterator[ReadyPipe]:
     """Pass an error on to the command that waits for this process."""
     try:
         yield ready
@@ -217,7 +217,7 @@ def reporting(ready: Ready) -> Iterator[Ready]:
         raise
 
 
-def _run_recorded(config: MountConfig, ready: Ready, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
+def _run_recorded(config: MountConfig, ready: ReadyPipe, state: Path | None, *, attach: bool, fuse_fd: int) -> int:
     """Serve the mount, with a holder if it has a `state` directory. Returns the exit code."""
     record = MountRecord(config.mountpoint)
 
@@ -255,7 +255,7 @@ def _serving_metrics(
 ) -> contextlib.AbstractAsyncContextManager[None]:
     from keelfs.metrics import catalog, endpoint
 
-    return endpoint.serving_in_client(address, catalog.MOUNT, catalog.Mount(meta, statistics))
+    return endpoint.serving_in_client(address, catalog.MOUNT, catalog.MountSources(meta, statistics))
 
 
 def _run(config: MountConfig, on_ready: Callable[[], None]) -> int:

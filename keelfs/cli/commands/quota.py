@@ -21,7 +21,7 @@ from keelfs.base.terminal import byte_progress
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
-from keelfs.config.target import Place, place_of
+from keelfs.config.target import InodeLocation, place_of
 from keelfs.core.model import implied_inodes
 from keelfs.protos import admin_pb2
 
@@ -63,7 +63,7 @@ _TRASH = ("bytes_used", "inodes_used", "bytes_max", "inodes_max")
 _KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
 
-def _whole_volume(target: str, admin_at: str) -> Place:
+def _whole_volume(target: str, admin_at: str) -> InodeLocation:
     """For calls that name only the volume of a path."""
     if (place := place_of(target)).path:
         with asked(target, admin_at) as client:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 import typer
 
-from keelfs.base.background import Ready, start_in_background
+from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from keelfs.metaserver.config import ServerConfig
-    from keelfs.metaserver.port.ports import Ready as Addresses
+    from keelfs.metaserver.port.ports import ServedAddresses
     from keelfs.metaserver.server import Metrics, Server
 
 
@@ -145,7 +145,7 @@ def server(
         say(f"the server is ready (process {pid}, log {data / 'server.log'})")
         return
     logs.configure(**({"group": group} if group > 1 else {}))
-    ready = Ready(ready_fd)
+    ready = ReadyPipe(ready_fd)
     try:
         files = {"tls_ca": security.tls_ca, "tls_cert": security.tls_cert, "tls_key": security.tls_key}
         config = configured(data, asdict(addresses) | files, security.insecure)
@@ -183,7 +183,7 @@ def _renewing(config: ServerConfig) -> contextlib.AbstractContextManager[None]:
     return renewing(Path(config.tls.cert).absolute())
 
 
-def _tell_clients(config: ServerConfig, addresses: Addresses) -> None:
+def _tell_clients(config: ServerConfig, addresses: ServedAddresses) -> None:
     """Save which certificate later commands of this user need for this server."""
     served = (addresses.listen, addresses.admin)
     if config.tls is not None and (note := own_certificates.note_for(config.tls.ca)) is not None:
@@ -209,7 +209,7 @@ def _metrics(address: str, is_missed: Callable[[], bool]) -> Metrics:
     )
 
 
-def _serve(config: ServerConfig, ready: Ready, metrics: str) -> int:
+def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
     """Run the server until it ends, and return its exit code. Raises ServerError."""
     from keelfs.admin.node.bucket_keys import BucketKeys
     from keelfs.admin.node.group_servers import GroupServers
@@ -223,7 +223,7 @@ def _serve(config: ServerConfig, ready: Ready, metrics: str) -> int:
         async with measured(node), groups.beside(node) if config.group == 1 else contextlib.nullcontext():
             yield
 
-    def serving(addresses: Addresses) -> None:
+    def serving(addresses: ServedAddresses) -> None:
         _tell_clients(config, addresses)
         if config.group != 1 or not groups.has_further:
             ready.tell()

@@ -19,7 +19,7 @@ from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands.shared_options import CrossOption, JsonOption
 from keelfs.client import snapshot_diff
-from keelfs.client.snapshots import COUNTS, Snapshot, Snapshots
+from keelfs.client.snapshots import COUNTS, SnapshotDetails, Snapshots
 from keelfs.config.target import settings_for, volume_path
 from keelfs.core.inode.junctions import ANY as ANY_JUNCTIONS
 from keelfs.protos import meta_pb2 as pb
@@ -186,7 +186,7 @@ def schedule(
         (say if is_change else show)(text)
 
 
-def _row(one: Snapshot) -> tuple[str, ...]:
+def _row(one: SnapshotDetails) -> tuple[str, ...]:
     created = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(one.created_ns // 10**9))
     frees = "at least " * one.frees_more + size_text(one.frees)
     return one.name, created, size_text(one.size), frees, ", ".join(one.holds), one.period, one.former_path

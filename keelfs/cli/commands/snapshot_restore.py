@@ -17,7 +17,7 @@ from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.cli.commands.snapshot import PathArgument, explained
 from keelfs.client import snapshot_restore
 from keelfs.client.session.meta_client import own_cred
-from keelfs.client.snapshot_restore import Restored, Wanted
+from keelfs.client.snapshot_restore import FileRestoreOptions, RestoredFiles
 from keelfs.config.target import settings_for, volume_path
 from keelfs.protos import meta_pb2 as pb
 
@@ -50,7 +50,7 @@ def restore(
         say(f"{done.restored} restored and {done.removed} removed in {target}{undo}")
 
 
-async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> Restored:
+async def _restore(target: str, name: str, files: list[str], to: str | None, cred: pb.Cred) -> RestoredFiles:
     (url, path), (other, place) = volume_path(target), volume_path(to or target)
     if other.volume != url.volume or not set(other.addresses) & set(url.addresses):
         raise FsError(errno.EXDEV, f"{to} is in another volume; copy from .snapshots with cp")
@@ -59,7 +59,7 @@ async def _restore(target: str, name: str, files: list[str], to: str | None, cre
     meta, top = await attach_nearest(common, settings_for(target).access(url.addresses), "snapshot restore")
     try:
         below = None if to is None else place[len(top) :]
-        wanted = Wanted(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
+        wanted = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
         return await snapshot_restore.restore(meta, cred, wanted)
     finally:
         await meta.close()

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.certificate_use import CaUse
-from keelfs.admin.node.cluster_view import ClusterView, NodeView, Verdict
+from keelfs.admin.node.cluster_view import ClusterView, HealthVerdict, NodeView
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
 from keelfs.base.console import counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
@@ -36,19 +36,19 @@ def _fields(message: Message) -> dict[str, Any]:
     return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
-def describe(view: ClusterView, verdict: Verdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
+def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
     """The whole status as JSON (schema in docs/reference/json.md)."""
     server = describe_server(reply) if reply is not None else None
     return describe_health(view, verdict) | {"nodes": [asdict(node) for node in view.nodes], "server": server}
 
 
-def describe_groups(view: ClusterView, verdict: Verdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
+def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
     """The same for a cluster with several Raft groups."""
     groups = [{"group": one.group} | describe(one, cluster_view.judge(one), replies.get(one.group)) for one in view.groups]
     return describe(view, verdict, replies.get(view.group)) | {"groups": groups}
 
 
-def describe_health(view: ClusterView, verdict: Verdict) -> dict[str, Any]:
+def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]:
     """The health of a cluster as JSON (schema in docs/reference/json.md)."""
     groups = [{"group": one.group} | describe_health(one, cluster_view.judge(one)) for one in view.others and view.groups]
     return {
@@ -184,7 +184,7 @@ def _ask_groups(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusRep
     return found.value
 
 
-def _show_groups(view: ClusterView, verdict: Verdict, replies: Mapping[int, admin_pb2.StatusReply]) -> None:
+def _show_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> None:
     _show_health(view, verdict)
     columns = ("group", "health", "leader", "voters", "mounts", "inodes", "metadata", "memory")
     emit_table("", columns, (_group_row(one, replies.get(one.group)) for one in view.groups))
@@ -228,7 +228,7 @@ def _tell_format(nodes: Sequence[NodeView]) -> None:
         show("all nodes support a newer format; turn it on with: keelfs cluster finalize")
 
 
-def _show_health(view: ClusterView, verdict: Verdict) -> None:
+def _show_health(view: ClusterView, verdict: HealthVerdict) -> None:
     show(f"{verdict.level.value}: {_summary(view, verdict)}")
     for problem in verdict.problems:
         show(f"- {problem}")
@@ -236,7 +236,7 @@ def _show_health(view: ClusterView, verdict: Verdict) -> None:
         show(f"- warning: {warning}")
 
 
-def _summary(view: ClusterView, verdict: Verdict) -> str:
+def _summary(view: ClusterView, verdict: HealthVerdict) -> str:
     if view.others:
         reserve = f", {counted(verdict.may_lose, 'more voter', 'more voters')} may fail"
         return cluster_view.summary(view) + reserve * (verdict.level is not cluster_view.Level.DOWN)

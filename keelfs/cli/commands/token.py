@@ -20,7 +20,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
-from keelfs.cli.commands.grant_terms import Terms
+from keelfs.cli.commands.grant_terms import TermOptions
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import BelowJunction, VolumeUrl
@@ -41,7 +41,7 @@ _ASK_S: Final = 3.0
 def create(
     target: Annotated[str, typer.Argument(help="A directory, as keel://host[:port]/volume[/path] or a path on a mount.")],
     *,
-    terms: Group[Terms],
+    terms: Group[TermOptions],
     ttl: Annotated[str, typer.Option(help="Lifetime, at most 24h.")] = "1h",
     label: Annotated[str, typer.Option(help="Sessions and the changelog show the holder as NAME/LABEL.")] = "token",
     name: Annotated[

@@ -17,10 +17,10 @@ from keelfs.base.part import Part
 from keelfs.base.terminal import rate_progress
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
 from keelfs.config.settings import settings
-from keelfs.transfer.report import NO_SOURCE, Outcome, Report, Result, TransferOptions
+from keelfs.transfer.report import NO_SOURCE, Outcome, TransferOptions, TransferReport, TransferResult
 
 if TYPE_CHECKING:
-    from keelfs.client.snapshot_diff import Change
+    from keelfs.client.snapshot_diff import DiffEntry
 
 _Bucket = Annotated[
     str, typer.Argument(metavar="BUCKET-URL", help="s3://bucket/prefix?endpoint=URL&region=NAME, gs://... or az://...")
@@ -100,7 +100,7 @@ def export_files(
     _run(options, verbose=verbose, as_json=as_json)
 
 
-def _changes(path: str, since: str) -> list[Change]:
+def _changes(path: str, since: str) -> list[DiffEntry]:
     from keelfs.cli.commands.snapshot import with_snapshots
     from keelfs.client.snapshot_diff import diff
 
@@ -114,7 +114,7 @@ def _changes(path: str, since: str) -> list[Change]:
 def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     from keelfs.transfer import running
 
-    def tell(result: Result) -> None:
+    def tell(result: TransferResult) -> None:
         if result.outcome is Outcome.FAILED:
             fail(f"{result.name}: {result.why}")
         elif verbose or options.dry_run:
@@ -125,7 +125,7 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
     configure_logs("warning", settings().log_format, None)
     began_s = time.monotonic()
     with rate_progress("export" if options.exports else "import", None) as advance:
-        report = Report(tell, advance)
+        report = TransferReport(tell, advance)
         running.run(options, report)
     seconds = time.monotonic() - began_s
     if as_json:
@@ -142,7 +142,7 @@ def _label(outcome: Outcome) -> str:
     return outcome.replace("_", " ")
 
 
-def _show(report: Report, seconds: float, *, dry_run: bool) -> None:
+def _show(report: TransferReport, seconds: float, *, dry_run: bool) -> None:
     fields = []
     for outcome in filter(report.files.get, Outcome):
         size = f", {size_text(report.bytes[outcome])}" if report.bytes[outcome] else ""
@@ -152,7 +152,7 @@ def _show(report: Report, seconds: float, *, dry_run: bool) -> None:
     emit_fields([*fields, ("dry run", "nothing was changed") if dry_run else ("took", f"{seconds:.1f} s, {rate}/s")])
 
 
-def _describe(report: Report, seconds: float) -> dict[str, Any]:
+def _describe(report: TransferReport, seconds: float) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         **{outcome.value: {"files": report.files[outcome], "bytes": report.bytes[outcome]} for outcome in Outcome},

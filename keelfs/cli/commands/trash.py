@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
-from keelfs.admin.volume.trash_view import Outcome, Removed, TrashView, WholeTrash
+from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
 from keelfs.base.errors import ClientError
@@ -182,7 +182,7 @@ def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
     }
 
 
-def _tell(outcomes: list[Outcome], as_json: bool) -> None:
+def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
     failed = [one for one in outcomes if one.errno]
     if as_json:
         told = [{"path": _text(one.path), "error": errno.errorcode.get(one.errno, str(one.errno))} for one in failed]

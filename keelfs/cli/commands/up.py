@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from keelfs.admin.node import local_plan
-from keelfs.base.background import Ready, start_in_background
+from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import command, say, show
 from keelfs.base.errors import ClientError
 from keelfs.cli.commands.shared_options import DashboardOption, DataAccessOption, DurabilityOption, GroupsOption, MetricsOption
@@ -49,7 +49,7 @@ def up(
         return
     from keelfs.admin.node.supervisor import Supervisor
 
-    ready = Ready(ready_fd)
+    ready = ReadyPipe(ready_fd)
     of_volume = {name: value for name, value in {"durability": durability, "data_access": data_access}.items() if value}
     try:
         first = parse_address(metrics) if metrics else None

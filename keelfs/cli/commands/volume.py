@@ -264,11 +264,11 @@ def set_volume(
 
 def _sources(volume: admin_pb2.Volume, added: list[str], removed: list[str]) -> list[str]:
     """The volume's new sources. A bucket and prefix has one URL, so adding another one changes the endpoint."""
-    from keelfs.objects.cloud.bucket import Bucket
+    from keelfs.objects.cloud.bucket import BucketUrl
     from keelfs.objects.object_store import store_errors
 
     def place(url: str) -> str:
-        bucket = Bucket.of(url)
+        bucket = BucketUrl.of(url)
         return bucket.name(bucket.prefix)
 
     with store_errors("the source is invalid"):

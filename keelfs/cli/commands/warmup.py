@@ -11,14 +11,14 @@ from typing import Annotated, Any, Final
 import typer
 
 from keelfs.admin.mounting import warming
-from keelfs.admin.mounting.warming import File, Report
+from keelfs.admin.mounting.warming import WarmupFile, WarmupReport
 from keelfs.base.console import counted, emit_fields, emit_json, fail, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.part import Part
 from keelfs.base.terminal import err, rate_progress
 from keelfs.cli.commands.shared_options import JsonOption, PartOption
-from keelfs.client.warmup.requests import Action
+from keelfs.client.warmup.requests import CacheAction
 
 _TOO_SMALL: Final = (
     "the cache cannot hold all of these files; raise the mount's --cache-size, free its disk, or name fewer files"
@@ -44,7 +44,7 @@ def warmup(
     action, own = _action(pin=pin, check=check, evict=evict, group=group), Part.parse(part)
     if not paths and not files_from:
         raise ClientError("name files or directories on a mount, or use --files-from", exit_code=ExitCode.USAGE)
-    began_s, report = time.monotonic(), Report()
+    began_s, report = time.monotonic(), WarmupReport()
     with err.status("looking for files"):
         files = list(warming.find_files([*(paths or ()), *_listed(files_from)], report))
     if not (files or report.failed or evict):  # a job that depends on this command must not start without its data
@@ -64,13 +64,13 @@ def warmup(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def _action(*, pin: bool, check: bool, evict: bool, group: bool) -> Action:
+def _action(*, pin: bool, check: bool, evict: bool, group: bool) -> CacheAction:
     if pin + check + evict > 1:
         raise ClientError("--pin, --check and --evict exclude each other; use one of them", exit_code=ExitCode.USAGE)
     if pin and group:
         raise ClientError("a group has no pins; use --pin without --group on each machine", exit_code=ExitCode.USAGE)
     name = "pin" if pin else "check" if check else "evict" if evict else "fetch"
-    return Action(f"group-{name}" if group else name)
+    return CacheAction(f"group-{name}" if group else name)
 
 
 def _listed(name: str) -> list[str]:
@@ -84,23 +84,28 @@ def _listed(name: str) -> list[str]:
     return [os.fsdecode(one) for one in (text.split(b"\0") if b"\0" in text else text.splitlines()) if one]
 
 
-def _run(files: list[File], action: Action, jobs: int, report: Report) -> None:
+def _run(files: list[WarmupFile], action: CacheAction, jobs: int, report: WarmupReport) -> None:
     with rate_progress(action, sum(one.size // one.part.count for one in files)) as advance:
         warming.run(files, action, jobs, report, advance)
 
 
-def _confirm(files: list[File], jobs: int, report: Report, *, group: bool) -> None:
+def _confirm(files: list[WarmupFile], jobs: int, report: WarmupReport, *, group: bool) -> None:
     """Later files may have pushed earlier ones out of the cache. This mount does not know what other members have evicted."""
     if group or report.has_evicted:
-        now = Report()
-        _run([one for one in files if one.path not in report.failed], Action.GROUP_CHECK if group else Action.CHECK, jobs, now)
+        now = WarmupReport()
+        _run(
+            [one for one in files if one.path not in report.failed],
+            CacheAction.GROUP_CHECK if group else CacheAction.CHECK,
+            jobs,
+            now,
+        )
         report.cached = min(report.cached, report.stored - (now.stored - now.cached))
     if not group and report.cached == report.stored:
         with err.status("finishing"):
             warming.finish(files, report)
 
 
-def _show(files: int, report: Report, seconds: float, *, check: bool, evict: bool) -> None:
+def _show(files: int, report: WarmupReport, seconds: float, *, check: bool, evict: bool) -> None:
     share = f" ({100 * report.cached // report.stored}%)" if report.stored and not report.failed else ""
     fields = [("files", str(files)), ("cached", f"{size_text(report.cached)} of {size_text(report.stored)}{share}")]
     if report.pinned:
@@ -124,7 +129,7 @@ def _show(files: int, report: Report, seconds: float, *, check: bool, evict: boo
         fail(_TOO_SMALL)
 
 
-def _show_failures(report: Report) -> None:
+def _show_failures(report: WarmupReport) -> None:
     for path, why in report.failures:
         if why != report.stopped:
             fail(f"{path}: {why}")
@@ -134,7 +139,7 @@ def _show_failures(report: Report) -> None:
         fail(f"and {counted(len(report.failed) - len(report.failures), 'more file', 'more files')}")
 
 
-def _describe(files: int, report: Report, seconds: float, *, evict: bool) -> dict[str, Any]:
+def _describe(files: int, report: WarmupReport, seconds: float, *, evict: bool) -> dict[str, Any]:
     """The result as JSON (schema in docs/reference/json.md)."""
     return {
         "files": files,

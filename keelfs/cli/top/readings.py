@@ -33,7 +33,7 @@ class Reading(NamedTuple):
     missing: tuple[str, ...] = ()  # about the Raft groups that have a leader and did not answer
 
 
-class Reader:
+class ClusterPoller:
     """Keeps its connections until `close`. `addresses`: of the admin port. `target`: as in `client_for`. `volume` "": all."""
 
     def __init__(self, addresses: Sequence[str], target: str, volume: str, clock: Callable[[], float] = time.time) -> None:

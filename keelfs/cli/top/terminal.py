@@ -19,7 +19,7 @@ from rich.control import Control
 
 from keelfs.admin.node.processes import interrupt
 from keelfs.base.terminal import out
-from keelfs.cli.top.readings import Reader, Reading
+from keelfs.cli.top.readings import ClusterPoller, Reading
 from keelfs.cli.top.screen import SORT_KEYS, lines_of
 
 _LOOK_S: Final = 0.1
@@ -44,7 +44,7 @@ def _single_keys(fd: int) -> Iterator[None]:
 class LiveView:
     """Standard input and output must be a terminal."""
 
-    def __init__(self, reader: Reader, volume: str, sort: str, interval_s: float) -> None:
+    def __init__(self, reader: ClusterPoller, volume: str, sort: str, interval_s: float) -> None:
         self._reader = reader
         self._volume = volume
         self._sort = sort

@@ -18,10 +18,10 @@ from keelfs.client.blocks.block_cache import BlockCache, CacheDisk
 from keelfs.client.blocks.memory import BlockMemory, BlockRef
 from keelfs.client.blocks.open_files import CacheFile, OpenCacheFiles
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.tier import Fetch, Found, Span, Tier
+from keelfs.client.blocks.tier import BlockData, BlockSpan, Fetch, Tier
 from keelfs.objects import block
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
-from keelfs.objects.codec import Segments
+from keelfs.objects.codec import VerifiedSegments
 
 #: A cache group answers a random read about as fast as a thread finds that the disk lacks the block. So that is remembered.
 _ABSENT_S: Final = 10.0
@@ -60,7 +60,7 @@ class DiskTier:
         file = self._open.get(ref)
         if file is None or (trailer := file.trailer) is None or length > _SHORT_BYTES:
             return None
-        first, count = Span(start, start + length).segments
+        first, count = BlockSpan(start, start + length).segments
         try:
             payload = block.verify(trailer, first, count, file.read_now(*block.segment_range(trailer, first, count)))
         except OSError:
@@ -71,7 +71,7 @@ class DiskTier:
         self.hits += 1
         return payload[start - first * SEGMENT_BYTES :][:length]
 
-    async def read(self, fetch: Fetch) -> Found:
+    async def read(self, fetch: Fetch) -> BlockData:
         ref = fetch.ref
         if ref in self._writing:
             await asyncio.wait([self._writing[ref]])
@@ -112,12 +112,12 @@ class DiskTier:
         return self._writing_bytes < self._memory.limit_bytes // 4
 
     def _write(
-        self, ref: BlockRef, start: int, stored: Buffer | Segments, *, displaces: bool = True, is_read: bool = True
+        self, ref: BlockRef, start: int, stored: Buffer | VerifiedSegments, *, displaces: bool = True, is_read: bool = True
     ) -> asyncio.Future[bool | None]:
         key = self._objects.key(*ref)
-        if isinstance(stored, Segments):
+        if isinstance(stored, VerifiedSegments):
             starts, size = stored.trailer.starts, len(stored.stored)
-            pieces = [(starts[-1], stored.trailer.encoded), (starts[Span(start, start).segments[0]], stored.stored)]
+            pieces = [(starts[-1], stored.trailer.encoded), (starts[BlockSpan(start, start).segments[0]], stored.stored)]
             writing = self._cache.run(key, lambda disk: disk.put_pieces(key, pieces, self._objects.block(key)))
         else:
             size = len(stored)
@@ -142,14 +142,16 @@ class DiskTier:
 
     # in the disk's threads
 
-    def _load(self, key: str, ref: BlockRef, span: Span, parts: tuple[Span, ...], disk: CacheDisk) -> Found | None:
+    def _load(
+        self, key: str, ref: BlockRef, span: BlockSpan, parts: tuple[BlockSpan, ...], disk: CacheDisk
+    ) -> BlockData | None:
         block_id = self._objects.block(key)
         try:
             if span != (0, block_id.size):
                 if (found := self._load_range(key, ref, span, disk)) is not None:
                     return found
             elif (data := disk.read(key)) is not None:
-                return Found(0, self._codec.decode(data, block_id), is_on_disk=True)
+                return BlockData(0, self._codec.decode(data, block_id), is_on_disk=True)
         except BlockCorrupt:
             disk.drop(key)
         except OSError as error:
@@ -158,12 +160,12 @@ class DiskTier:
             try:
                 if (segments := self._codec.read_range(partial(disk.read_pieces, key), block_id, *part.segments)) is None:
                     break
-                return Found(part.start, segments.payload)
+                return BlockData(part.start, segments.payload)
             except BlockCorrupt:
                 continue  # most likely a hole: these segments were never fetched
         return None
 
-    def _load_range(self, key: str, ref: BlockRef, span: Span, disk: CacheDisk) -> Found | None:
+    def _load_range(self, key: str, ref: BlockRef, span: BlockSpan, disk: CacheDisk) -> BlockData | None:
         if (opened := disk.open(key)) is None:
             return None
         file, segments = CacheFile(*opened), None
@@ -172,10 +174,10 @@ class DiskTier:
         finally:
             stays_open = segments is not None and span.end - span.start <= _SHORT_BYTES
             self._open.leave(ref, file._replace(trailer=segments and segments.trailer), stays_open=stays_open)
-        return segments and Found(span.start, segments.payload, is_on_disk=True)
+        return segments and BlockData(span.start, segments.payload, is_on_disk=True)
 
 
-def _from_pieces(fetch: Fetch) -> tuple[Span, ...]:
+def _from_pieces(fetch: Fetch) -> tuple[BlockSpan, ...]:
     """The spans that pieces may answer, longest first. A warm-up needs the whole object, because only that can be pinned."""
     if fetch.is_warming:
         return ()

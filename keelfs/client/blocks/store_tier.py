@@ -18,10 +18,10 @@ from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
-from keelfs.client.blocks.tier import Fetch, Found, Span
+from keelfs.client.blocks.tier import BlockData, BlockSpan, Fetch
 from keelfs.client.blocks.url_source import UrlSource, renewing_urls
 from keelfs.objects.block import BlockCorrupt, Trailer
-from keelfs.objects.codec import Segments
+from keelfs.objects.codec import VerifiedSegments
 from keelfs.objects.object_store import InPlaceReads, ObjectDenied, ObjectStore, SecondCopies
 
 #: Damaged data is read this many times. If a network damages one answer in twenty, one read in 64 million still fails.
@@ -50,7 +50,7 @@ class StoreTier:
         self._trailers: BoundedMap[BlockRef, Trailer] = BoundedMap(_TRAILERS_MAX)
         self.fetched_bytes = 0
 
-    async def read(self, fetch: Fetch) -> Found:
+    async def read(self, fetch: Fetch) -> BlockData:
         try:
             return await self._undamaged(fetch, fetch.span)
         except BlockCorrupt:
@@ -58,7 +58,7 @@ class StoreTier:
                 raise
         return await self._undamaged(fetch, least)  # each segment has its own checksum, so the needed ones may be intact
 
-    async def _undamaged(self, fetch: Fetch, span: Span) -> Found:
+    async def _undamaged(self, fetch: Fetch, span: BlockSpan) -> BlockData:
         for number in range(READS_MAX - 1):
             try:
                 return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[number % 2]))
@@ -66,30 +66,32 @@ class StoreTier:
                 self._trailers.pop(fetch.ref, None)
         return await self._requests.retried(partial(self._attempt, fetch, span, self._gets[1]))
 
-    async def _attempt(self, fetch: Fetch, span: Span, get: _Get) -> Found:
+    async def _attempt(self, fetch: Fetch, span: BlockSpan, get: _Get) -> BlockData:
         return await renewing_urls(partial(self._request, fetch, span, get))
 
-    async def _request(self, fetch: Fetch, span: Span, get: _Get) -> Found:
+    async def _request(self, fetch: Fetch, span: BlockSpan, get: _Get) -> BlockData:
         ref, urls = fetch.ref, self._urls
         if urls is not None and urls.is_used and not await urls.for_reading(ref, fetch.place):
             if fetch.need is None or fetch.need.place is None:
                 raise NoUrl(f"the grant allows no URL for {self._objects.key(*ref)}")
             (start, end), place = fetch.need.span, fetch.need.place
-            return Found(start, memoryview(buffers.joined(await urls.read(ref, place, start, end - start))))
+            return BlockData(start, memoryview(buffers.joined(await urls.read(ref, place, start, end - start))))
         found = await self._requests.send(partial(self._load, ref, span, get, self._trailers.get(ref)), span.end - span.start)
-        if isinstance(found.stored, Segments):
+        if isinstance(found.stored, VerifiedSegments):
             self._trailers.put(ref, found.stored.trailer)
-        self.fetched_bytes += len(found.stored.stored if isinstance(found.stored, Segments) else found.stored or found.payload)
+        self.fetched_bytes += len(
+            found.stored.stored if isinstance(found.stored, VerifiedSegments) else found.stored or found.payload
+        )
         return found
 
     # in worker threads
 
-    def _load(self, ref: BlockRef, span: Span, get: _Get, trailer: Trailer | None) -> Found:
+    def _load(self, ref: BlockRef, span: BlockSpan, get: _Get, trailer: Trailer | None) -> BlockData:
         key = self._objects.key(*ref)
         block_id = self._objects.block(key)
         if span == (0, ref.size):
             data = get(key, 0, None)
-            return Found(0, self._codec.decode(data, block_id), data, is_from_store=True)
+            return BlockData(0, self._codec.decode(data, block_id), data, is_from_store=True)
         if (found := self._load_in_place(key, span, look=False)) is not None:
             return found
         try:
@@ -99,11 +101,11 @@ class StoreTier:
                 return found
             raise
         assert segments is not None  # a store raises an error where a cache returns None
-        return Found(span.start, segments.payload, segments, is_from_store=True)
+        return BlockData(span.start, segments.payload, segments, is_from_store=True)
 
-    def _load_in_place(self, key: str, span: Span, *, look: bool) -> Found | None:
+    def _load_in_place(self, key: str, span: BlockSpan, *, look: bool) -> BlockData | None:
         """From an imported object; None if the block is not in one. A reference cannot replace an encrypted block."""
         if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
             return None
         data = self._in_place.read_in_place(key, span.start, span.end - span.start, look=look)
-        return None if data is None else Found(span.start, memoryview(data), is_from_store=True)
+        return None if data is None else BlockData(span.start, memoryview(data), is_from_store=True)

@@ -14,20 +14,20 @@ from typing import NamedTuple, Protocol
 
 from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.objects.block import SEGMENT_BYTES, segment_count
-from keelfs.objects.codec import Segments
+from keelfs.objects.codec import VerifiedSegments
 
 
-class Span(NamedTuple):
+class BlockSpan(NamedTuple):
     """The bytes from `start` to `end` of a block's payload."""
 
     start: int
     end: int
 
-    def widened(self, unit: int, size: int) -> Span:
+    def widened(self, unit: int, size: int) -> BlockSpan:
         """To multiples of `unit`, in a block of `size` bytes."""
-        return Span(self.start - self.start % unit, min(self.end + -self.end % unit, size))
+        return BlockSpan(self.start - self.start % unit, min(self.end + -self.end % unit, size))
 
     @property
     def segments(self) -> tuple[int, int]:
@@ -36,11 +36,11 @@ class Span(NamedTuple):
         return first, segment_count(self.end) - first
 
 
-class Need(NamedTuple):
+class BlockNeed(NamedTuple):
     """What a program waits for. `place`: of its first byte, or None if the data is not committed."""
 
-    span: Span
-    place: Place | None
+    span: BlockSpan
+    place: FilePosition | None
 
 
 @dataclass(slots=True, eq=False)
@@ -50,31 +50,31 @@ class Fetch:
     Read-ahead and warm-ups have no `need` until a program waits for them."""
 
     ref: BlockRef
-    span: Span
-    place: Place | None  # entitles to the block's presigned URL, and finds its digest
-    need: Need | None = None
+    span: BlockSpan
+    place: FilePosition | None  # entitles to the block's presigned URL, and finds its digest
+    need: BlockNeed | None = None
     for_stream: bool = False  # a read stream will read all of it, so memory keeps it until then
     is_warming: bool = False  # the fetch ends only when the disk cache has the block, or has refused it
-    _waiting: list[Callable[[Need], None]] = field(default_factory=list)
+    _waiting: list[Callable[[BlockNeed], None]] = field(default_factory=list)
 
     @property
     def is_whole(self) -> bool:
         return self.span == (0, self.ref.size)
 
     @property
-    def least(self) -> Span | None:
+    def least(self) -> BlockSpan | None:
         """The segments of `need`, for a tier that cannot deliver `span`. None without a `need`, or if they are the same."""
         least = None if self.need is None else self.need.span.widened(SEGMENT_BYTES, self.ref.size)
         return None if least == self.span else least
 
-    def when_needed(self, call: Callable[[Need], None]) -> None:
+    def when_needed(self, call: Callable[[BlockNeed], None]) -> None:
         """Make the call as soon as a program waits for the fetch, which may be at once, or never."""
         if self.need is None:
             self._waiting.append(call)
         else:
             call(self.need)
 
-    def note_need(self, need: Need) -> None:
+    def note_need(self, need: BlockNeed) -> None:
         """A program has begun to wait for the fetch. Only the first counts."""
         if self.need is None:
             self.need = need
@@ -82,16 +82,16 @@ class Fetch:
                 call(need)
 
 
-class Found(NamedTuple):
+class BlockData(NamedTuple):
     """Verified bytes of a block's payload, from `start` on. `stored`: the same data as the store has it, encoded and with
     checksums, if a nearer tier should keep a copy. `is_on_disk`: the disk cache has the whole object."""
 
     start: int
     payload: memoryview
-    stored: Buffer | Segments | None = None
+    stored: Buffer | VerifiedSegments | None = None
     is_from_store: bool = False
     is_on_disk: bool = False
 
 
 class Tier(Protocol):
-    async def read(self, fetch: Fetch) -> Found: ...
+    async def read(self, fetch: Fetch) -> BlockData: ...

@@ -33,7 +33,7 @@ _KNOWN_MAX: Final = 8192
 _OUTDATED: Final = (errno.ESTALE, errno.ENOENT, errno.ENODATA)
 
 
-class Place(NamedTuple):
+class FilePosition(NamedTuple):
     """A byte of a file. Its extent entitles the mount to read a block."""
 
     ino: int
@@ -97,7 +97,7 @@ class UrlSource:
                 wanted = pb.SliceUrls(slice=ref.slice, block=ref.number, size=ref.size, stored_bytes=stored_bytes)
                 await self._ask(pb.Request(slice_urls=wanted), key)
 
-    async def for_reading(self, ref: BlockRef, place: Place | None) -> bool:
+    async def for_reading(self, ref: BlockRef, place: FilePosition | None) -> bool:
         """Get the URLs for a block. False: there are none, use `read`. `place`: None for data that is not committed yet."""
         if place is None:
             await self.for_writing(ref)
@@ -112,7 +112,7 @@ class UrlSource:
                 self._keep(pb.BlockUrls(key=key))
             return bool(response.urls)
 
-    async def read(self, ref: BlockRef, place: Place, start: int, length: int) -> list[bytes]:
+    async def read(self, ref: BlockRef, place: FilePosition, start: int, length: int) -> list[bytes]:
         """Read through the server, which verifies the bytes."""
         what = f"{self._objects.key(*ref)} for {length} bytes at {place.offset}"
 

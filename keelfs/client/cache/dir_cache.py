@@ -2,8 +2,8 @@
 
 `limit` counts directory entries, about 320 bytes each, plus `_DIRECTORY_WEIGHT` for every directory. Above the limit,
 directories that were not used since the last check are dropped first. The names of a directory with more than `huge` entries
-are not cached (Directory.shed). Each of its readers has a window instead: a separate Directory object that holds a page or
-two, registered here so that it receives changes.
+are not cached (CachedDirectory.shed). Each of its readers has a window instead: a separate CachedDirectory that holds a
+page or two, registered here so that it receives changes.
 
 The names of files that AttrCache has pinned outlast their directory in `pinned`, for lookups only. Each takes about 120 bytes.
 
@@ -17,7 +17,7 @@ from collections.abc import Container, Iterator
 from typing import Final
 
 from keelfs.client.cache.attr_cache import PINNED_MAX
-from keelfs.client.cache.directory import Directory
+from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.operations import DirItem
 from keelfs.core.model import DIRECTORY_TYPE
 from keelfs.core.snapshots import namespace
@@ -43,19 +43,19 @@ class DirCache:
         self._limit = limit
         self.huge = huge
         self._added = 0
-        self._dirs: dict[int, Directory] = {}
-        self._windows: dict[int, list[Directory]] = {}
+        self._dirs: dict[int, CachedDirectory] = {}
+        self._windows: dict[int, list[CachedDirectory]] = {}
         self._removed: deque[Place] = deque(maxlen=_FORMER_MAX)
         self._in_use: deque[Place] = deque(maxlen=_FORMER_MAX)
         self._pinned_files = pinned_files
         self.pinned: dict[int, dict[bytes, int]] = {}  # directory -> name -> inode
         self.get = self._dirs.get
 
-    def at(self, ino: int) -> Directory:
+    def at(self, ino: int) -> CachedDirectory:
         """The cached directory, created if missing."""
         found = self._dirs.get(ino)
         if found is None:
-            found = self._dirs[ino] = Directory(ino)
+            found = self._dirs[ino] = CachedDirectory(ino)
             self.grown(found, _DIRECTORY_WEIGHT)
         return found
 
@@ -76,13 +76,13 @@ class DirCache:
         for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
             found.forget()
 
-    def window(self, ino: int, base: int) -> Directory:
+    def window(self, ino: int, base: int) -> CachedDirectory:
         """Create a separate listing for one reader. It begins after the cookie `base`."""
-        made = Directory(ino, base=base)
+        made = CachedDirectory(ino, base=base)
         self._windows.setdefault(ino, []).append(made)
         return made
 
-    def close_window(self, window: Directory) -> None:
+    def close_window(self, window: CachedDirectory) -> None:
         rest = [one for one in self._windows.pop(window.ino, []) if one is not window]
         if rest:
             self._windows[window.ino] = rest
@@ -158,7 +158,7 @@ class DirCache:
 
     # eviction
 
-    def grown(self, directory: Directory, entries: int) -> None:
+    def grown(self, directory: CachedDirectory, entries: int) -> None:
         """`directory` grew by about `entries`. Windows limit their own size."""
         if self._dirs.get(directory.ino) is not directory:
             return
@@ -173,7 +173,7 @@ class DirCache:
     def weight(self) -> int:
         return sum(len(one.names) for one in self._dirs.values()) + _DIRECTORY_WEIGHT * len(self._dirs)
 
-    def _pin_names(self, directory: Directory) -> None:
+    def _pin_names(self, directory: CachedDirectory) -> None:
         files = self._pinned_files
         if files and (names := {name: item.ino for name, item in directory.names.items() if item.ino in files}):
             self.pinned.setdefault(directory.ino, {}).update(names)

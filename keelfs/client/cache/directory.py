@@ -34,7 +34,7 @@ _HOLES_MIN: Final = 64
 
 
 @dataclass(slots=True, eq=False)
-class Directory:
+class CachedDirectory:
     """`base`: the listing begins after this cookie."""
 
     ino: int

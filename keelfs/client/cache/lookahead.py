@@ -31,7 +31,7 @@ _SUBDIRECTORIES_MAX: Final = 16
 
 
 @dataclass(slots=True)
-class Progress:
+class ListingProgress:
     """Of a directory: its entries up to the cookie `cursor` have come with their chunks."""
 
     cursor: int = 0
@@ -46,7 +46,7 @@ class Lookahead:
 
     def clear(self) -> None:
         self._files: dict[int, tuple[bytes, bytes]] = {}  # attributes, DirEntry.first_chunk
-        self._directories: Recent[int, Progress] = Recent(_DIRECTORIES_MAX)
+        self._directories: Recent[int, ListingProgress] = Recent(_DIRECTORIES_MAX)
         self._bytes = 0
         self._credit = -READS_MIN * FILES_PER_READ  # entries
 
@@ -59,10 +59,10 @@ class Lookahead:
         """Whether another page is paid for."""
         return self._credit > 0 and self._clock() - self._read_s <= PAUSE_S
 
-    def progress(self, directory: int) -> Progress:
+    def progress(self, directory: int) -> ListingProgress:
         found = self._directories.get(directory)
         if found is None:
-            self._directories.put(directory, found := Progress())
+            self._directories.put(directory, found := ListingProgress())
         return found
 
     def add(self, directory: int, page: pb.Response, is_known: Callable[[int], object]) -> None:

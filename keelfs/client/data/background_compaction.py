@@ -20,7 +20,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.data.compaction import BY_ITSELF
 from keelfs.client.data.compactor import Compactor, Gain
-from keelfs.objects.slices import NewSlice
+from keelfs.objects.slices import SliceToCommit
 
 #: Thresholds for a check while a file is being written, and after it is closed: extents written to a chunk, and bytes replaced.
 EXTENTS_NOW: Final = 1024
@@ -64,7 +64,7 @@ class BackgroundCompaction:
         self._tasks = BackgroundTasks()
         self.gain = Gain()
 
-    def written(self, ino: int, slices: Sequence[NewSlice], replaced_bytes: int) -> None:
+    def written(self, ino: int, slices: Sequence[SliceToCommit], replaced_bytes: int) -> None:
         """These slices were committed and replaced `replaced_bytes`."""
         if not replaced_bytes and slices[0].data:
             return  # a small file: the most frequent case, with nothing to gain

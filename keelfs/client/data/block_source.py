@@ -21,12 +21,12 @@ from keelfs.client.blocks.disk_tier import DiskTier
 from keelfs.client.blocks.memory import BlockMemory, BlockRef, Run
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_tier import NoUrl
-from keelfs.client.blocks.tier import Fetch, Need, Span, Tier
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.tier import BlockNeed, BlockSpan, Fetch, Tier
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.objects.block import SEGMENT_BYTES, BlockCorrupt
 from keelfs.objects.durations import Waits
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
-from keelfs.objects.slices import Extent
+from keelfs.objects.slices import SliceExtent
 
 #: A block of at most this size is fetched whole even for a small random read: the round trip costs more than the bytes.
 _WHOLE_BYTES: Final = 4 * SEGMENT_BYTES
@@ -86,7 +86,14 @@ class BlockSource:
         return self._memory.take(run, start, start + length)
 
     async def read(
-        self, ref: BlockRef, start: int, length: int, packed: Extent | None = None, place: Place | None = None, *, unit: int = 0
+        self,
+        ref: BlockRef,
+        start: int,
+        length: int,
+        packed: SliceExtent | None = None,
+        place: FilePosition | None = None,
+        *,
+        unit: int = 0,
     ) -> list[memoryview]:
         """`length` bytes at `start` of a block. Raises FsError or ObjectMissing.
 
@@ -96,15 +103,17 @@ class BlockSource:
         parts, end = [], start + length
         try:
             while start < end:
-                run = self._memory.find(ref, start) or await self._fetched(ref, Need(Span(start, end), place), packed, unit)
+                run = self._memory.find(ref, start) or await self._fetched(
+                    ref, BlockNeed(BlockSpan(start, end), place), packed, unit
+                )
                 parts.append(self._memory.take(run, start, end))
-                place = place and Place(place.ino, place.offset + run.end - start)
+                place = place and FilePosition(place.ino, place.offset + run.end - start)
                 start = run.end
         except (ObjectStoreError, BlockCorrupt) as error:
             raise self._translated(ref, error) from error
         return parts
 
-    def prefetch(self, ref: BlockRef, span: Span, place: Place | None) -> None:
+    def prefetch(self, ref: BlockRef, span: BlockSpan, place: FilePosition | None) -> None:
         """Start to fetch what a stream will need, unless that is in memory or on its way. Reading it reports errors."""
         start = span.start
         while start < span.end:
@@ -114,14 +123,14 @@ class BlockSource:
                 start = running.fetch.span.end
             else:
                 self.prefetches += 1
-                self._start(Fetch(ref, Span(start, span.end).widened(SEGMENT_BYTES, ref.size), place, for_stream=True))
+                self._start(Fetch(ref, BlockSpan(start, span.end).widened(SEGMENT_BYTES, ref.size), place, for_stream=True))
                 return
 
-    async def keep(self, ref: BlockRef, place: Place) -> bool:
+    async def keep(self, ref: BlockRef, place: FilePosition) -> bool:
         """Fetch a block for the disk cache. Returns whether the cache has taken it. Raises FsError, ObjectMissing, or NoUrl."""
         if others := [one.ended for one in self._running.get(ref, ()) if one.fetch.is_whole]:
             await asyncio.wait(others)  # they fill the cache, too
-        running = self._start(Fetch(ref, Span(0, ref.size), place, is_warming=True))
+        running = self._start(Fetch(ref, BlockSpan(0, ref.size), place, is_warming=True))
         try:
             await asyncio.shield(running.ended)
         except NoUrl:
@@ -133,11 +142,11 @@ class BlockSource:
     async def close(self) -> None:
         await self.background.close()
 
-    async def _fetched(self, ref: BlockRef, need: Need, packed: Extent | None, unit: int) -> Run:
+    async def _fetched(self, ref: BlockRef, need: BlockNeed, packed: SliceExtent | None, unit: int) -> Run:
         """A run with the first needed byte."""
         start = need.span.start
         if (running := self._running_at(ref, start)) is not None:
-            running.fetch.note_need(need._replace(span=Span(start, min(need.span.end, running.fetch.span.end))))
+            running.fetch.note_need(need._replace(span=BlockSpan(start, min(need.span.end, running.fetch.span.end))))
             # Files share blocks. That fetch may lack the rights of this file, or meet damage that this read does not touch.
             with contextlib.suppress(ObjectMissing, ObjectDenied, BlockCorrupt):
                 run = await asyncio.shield(running.ended)
@@ -160,10 +169,10 @@ class BlockSource:
                 running.ended.set_result(run)
         return run
 
-    def _span_for(self, ref: BlockRef, needed: Span, packed: Extent | None, unit: int) -> Span:
+    def _span_for(self, ref: BlockRef, needed: BlockSpan, packed: SliceExtent | None, unit: int) -> BlockSpan:
         """What to fetch for `needed`. It is more, because a request to the store costs more than a few extra bytes."""
         if ref.size <= _WHOLE_BYTES or 2 * (needed.end - needed.start) >= ref.size:
-            return Span(0, ref.size)
+            return BlockSpan(0, ref.size)
         if packed is None or not unit:
             return needed.widened(unit or SEGMENT_BYTES, ref.size)
         # The rest of a pack belongs to other files, which are perhaps never read.
@@ -174,8 +183,8 @@ class BlockSource:
         elif self._pack_credit:
             self._pack_credit -= 1
         elif recent.count(ref) <= _PACK_RANGED_MAX:
-            return Span(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
-        return Span(0, ref.size)
+            return BlockSpan(packed.off, packed.off + packed.length).widened(SEGMENT_BYTES, ref.size)
+        return BlockSpan(0, ref.size)
 
     def _running_at(self, ref: BlockRef, at: int) -> _Running | None:
         for running in self._running.get(ref, ()):
@@ -217,7 +226,7 @@ class BlockSource:
         if times < _RANGED_MAX:
             self._ranged.put(ref, times)
         elif self._disk is not None and not any(one.fetch.is_whole for one in self._running.get(ref, ())):
-            self._start(Fetch(ref, Span(0, ref.size), fetch.place))
+            self._start(Fetch(ref, BlockSpan(0, ref.size), fetch.place))
 
     def _translated(self, ref: BlockRef, error: ObjectStoreError | BlockCorrupt) -> Exception:
         key = self._objects.key(*ref)

@@ -18,7 +18,7 @@ from collections.abc import Container, Iterable, Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
-from keelfs.objects.slices import ZEROS, Extent
+from keelfs.objects.slices import ZEROS, SliceExtent
 
 #: Number of extents that one CompactChunk may replace or skip.
 EXTENTS_MAX: Final = 4096
@@ -60,7 +60,7 @@ class CompactionPlan(NamedTuple):
     with objects that are no longer needed afterwards. `freed_bytes`: the bytes in them that were already unused."""
 
     ranges: list[Range]
-    seen: list[Extent]
+    seen: list[SliceExtent]
     ended_slices: int
     freed_bytes: int
     fills: bool = False  # the ranges may have holes and zeros, and the copy counts as a write
@@ -71,7 +71,7 @@ class CompactionPlan(NamedTuple):
 
 
 def plan(
-    extents: Sequence[Extent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
+    extents: Sequence[SliceExtent], block_bytes: int, worth: Worth, extents_max: int = EXTENTS_MAX, shared: Container[int] = ()
 ) -> CompactionPlan | None:
     """Plan the first part of a chunk, of at most `extents_max` extents, that is worth copying. None: there is none.
     `shared`: slices that other chunks hold too."""
@@ -88,7 +88,7 @@ def plan(
     return None
 
 
-def relief(extents: Sequence[Extent], extents_max: int) -> CompactionPlan | None:
+def relief(extents: Sequence[SliceExtent], extents_max: int) -> CompactionPlan | None:
     """Plan to make room in a crowded chunk, whatever it costs: copy the small extents of its most crowded part. If that leaves
     too many extents, the shortest holes between them are filled with zeros. None: the chunk is not crowded, or nothing can be
     done."""
@@ -109,11 +109,11 @@ def relief(extents: Sequence[Extent], extents_max: int) -> CompactionPlan | None
     return CompactionPlan(ranges, [one for one in part if ranges[0].pos <= one.pos < sum(ranges[-1])], 0, 0, fills=True)
 
 
-def _is_small(one: Extent) -> bool:
+def _is_small(one: SliceExtent) -> bool:
     return one.length < _SMALL_BYTES
 
 
-def _ranges(extents: Iterable[Extent], hole_bytes: int) -> list[Range]:
+def _ranges(extents: Iterable[SliceExtent], hole_bytes: int) -> list[Range]:
     """The ranges that the extents cover, joined across holes of at most `hole_bytes`."""
     ranges: list[Range] = []
     for one in extents:
@@ -129,12 +129,12 @@ def is_mostly_used(live_bytes: int, size: int) -> bool:
     return 4 * live_bytes >= 3 * size
 
 
-def _stays(one: Extent, live: Counter[int], block_bytes: int) -> bool:
+def _stays(one: SliceExtent, live: Counter[int], block_bytes: int) -> bool:
     return one.slice == ZEROS or (one.length >= block_bytes and is_mostly_used(live[one.slice], one.size))
 
 
 def _part(
-    part: Sequence[Extent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
+    part: Sequence[SliceExtent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
 ) -> CompactionPlan | None:
     """`stay`: slices of which an extent stays, so that copying the rest frees nothing. All extents in one of the shared
     `packs` count as one."""
@@ -159,7 +159,7 @@ def _part(
     return CompactionPlan(ranges, [one for one in part if first <= one.pos < end], len(ended), freed)
 
 
-def digest(seen: Sequence[Extent]) -> bytes:
+def digest(seen: Sequence[SliceExtent]) -> bytes:
     """The digest of these extents, as defined in protos/meta.proto."""
     pack = _RECORD.pack
     records = [pack(one.pos, one.length, one.slice, one.off, one.size | _INLINE if one.inline else one.size) for one in seen]

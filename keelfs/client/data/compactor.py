@@ -17,7 +17,7 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data import compaction
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.compaction import CompactionPlan, Worth
@@ -25,7 +25,7 @@ from keelfs.client.data.uploader import Uploader
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import block_ranges
 from keelfs.objects.object_store import ObjectMissing
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
 
 _TRIES: Final = 5
 _EXTENTS_MIN: Final = 16
@@ -113,7 +113,7 @@ class Compactor:
         left = tuple(one for one in known.extents if one not in copied)
         return _gain(plan, len(copied) - len(plan.ranges)), known._replace(extents=left)
 
-    async def repack(self, payload: bytearray, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> None:
+    async def repack(self, payload: bytearray, sources: Sequence[SliceExtent], chunks: Sequence[tuple[int, int]]) -> None:
         """Store the bytes of `sources` as a new slice, and point `chunks` at it. Raises FsError as MetaSliceService.repack."""
 
         async def upload(number: int) -> bytes:
@@ -168,7 +168,7 @@ class Compactor:
         digests: list[bytes] = []
         for one in _with_holes(plan):
             for part in self._parts(one):
-                place = Place(ino, chunk * CHUNK_BYTES + one.pos)
+                place = FilePosition(ino, chunk * CHUNK_BYTES + one.pos)
                 block += bytes(part.length) if one.slice == ZEROS else await self.read(part, known, place)
                 if len(block) >= self._block_bytes:
                     digests.append(await self._put(number, len(digests), bytes(block[: self._block_bytes])))
@@ -183,12 +183,12 @@ class Compactor:
             await self._pace(len(payload))
         return digest
 
-    def _parts(self, one: Extent) -> Iterator[Extent]:
+    def _parts(self, one: SliceExtent) -> Iterator[SliceExtent]:
         """Divide an extent into extents of at most one block."""
         for at in range(0, one.length, self._block_bytes):
             yield one._replace(off=one.off + at, length=min(self._block_bytes, one.length - at))
 
-    async def read(self, one: Extent, known: ChunkMap, place: Place | None = None) -> bytes:
+    async def read(self, one: SliceExtent, known: ChunkMap, place: FilePosition | None = None) -> bytes:
         """The verified bytes of an extent. Presigned URLs need its `place`. Raises FsError, ObjectMissing."""
         if one.inline:
             data = (await self._codec.await_inline(known.inline.get(one.slice, b"")))[one.off : one.off + one.length]
@@ -211,18 +211,18 @@ def _gain(plan: CompactionPlan, fewer: int) -> Gain:
     return Gain(fewer, plan.ended_slices - 1, plan.size, plan.freed_bytes, inline_bytes)
 
 
-def _with_holes(plan: CompactionPlan) -> Iterator[Extent]:
+def _with_holes(plan: CompactionPlan) -> Iterator[SliceExtent]:
     """The contents of the new slice: the extents to copy, and zeros for the holes within a range."""
     starts = {one.pos for one in plan.ranges}
     at = 0
     for one in _copied_extents(plan):
         if one.pos > at and one.pos not in starts:
-            yield Extent(at, one.pos - at, ZEROS, 0, 0, False)
+            yield SliceExtent(at, one.pos - at, ZEROS, 0, 0, False)
         yield one
         at = one.pos + one.length
 
 
-def _copied_extents(plan: CompactionPlan) -> Iterator[Extent]:
+def _copied_extents(plan: CompactionPlan) -> Iterator[SliceExtent]:
     """The extents to copy, in order."""
     ranges = iter(plan.ranges)
     wanted = next(ranges)

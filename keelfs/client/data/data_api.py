@@ -15,7 +15,7 @@ from keelfs.objects.slices import ChunkMap
 
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
-    from keelfs.client.data.draft import Piece
+    from keelfs.client.data.draft import DraftPiece
 
 
 class FileData(Protocol):
@@ -94,7 +94,7 @@ class FileData(Protocol):
     def relieve(self, offset: int) -> Awaitable[bool]:
         """After EFBIG: compact the chunk at `offset`, if it has too many extents. Returns whether to try again."""
 
-    def unsaved(self) -> Iterator[Piece]:
+    def unsaved(self) -> Iterator[DraftPiece]:
         """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
     def stop_commits(self) -> None:

@@ -19,7 +19,7 @@ from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.tier import Fetch, Need
+from keelfs.client.blocks.tier import BlockNeed, Fetch
 from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.data.background_compaction import BackgroundCompaction
 from keelfs.client.data.block_source import BlockSource
@@ -29,7 +29,7 @@ from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.writer import WriteLog
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.object_store import ObjectStore
-from keelfs.objects.slices import ZEROS, ChunkMap, NewSlice
+from keelfs.objects.slices import ZEROS, ChunkMap, SliceToCommit
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.block_cache import BlockCache
@@ -178,7 +178,7 @@ class StoreDataPath:
                 self._flush_in_background(file)
                 return
 
-    def _committed(self, attr: Attr, slices: Sequence[NewSlice], replaced_bytes: int, moved: bool) -> None:
+    def _committed(self, attr: Attr, slices: Sequence[SliceToCommit], replaced_bytes: int, moved: bool) -> None:
         if self.compacts:
             self._compaction.written(attr.ino, slices, replaced_bytes)
         if self.on_commit is not None:
@@ -193,7 +193,7 @@ class StoreDataPath:
             self.observer.closed(file.ino)
 
     def _missed(self, fetch: Fetch) -> None:
-        def tell(need: Need) -> None:
+        def tell(need: BlockNeed) -> None:
             if self.observer is not None and need.place is not None and (file := self._files.get(need.place.ino)) is not None:
                 self.observer.missed(file, need.place.offset, fetch.ref)
 

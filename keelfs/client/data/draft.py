@@ -14,7 +14,7 @@ from keelfs.client.attr import Attr
 from keelfs.objects.object_store import ObjectStoreError
 
 
-class Piece(NamedTuple):
+class DraftPiece(NamedTuple):
     """Bytes `start` to `end` of a file. `read(off, length)` returns the first ones. `is_own`: this mount has written them."""
 
     start: int
@@ -23,7 +23,7 @@ class Piece(NamedTuple):
     read: Callable[[int, int], Awaitable[bytes]]
     is_own: bool = True
 
-    def within(self, start: int, end: int, shift: int = 0) -> Piece:
+    def within(self, start: int, end: int, shift: int = 0) -> DraftPiece:
         start, end = max(start, self.start), min(end, self.end)
         return self._replace(start=start + shift, end=end + shift, off=self.off + start - self.start)
 
@@ -36,14 +36,14 @@ class Draft:
     attr: Attr
     why: str
     size: int
-    pieces: list[Piece] = field(default_factory=list)
+    pieces: list[DraftPiece] = field(default_factory=list)
     lacks_base: bool = False
     is_torn: bool = False
 
-    def between(self, start: int, end: int, shift: int = 0) -> list[Piece]:
+    def between(self, start: int, end: int, shift: int = 0) -> list[DraftPiece]:
         return [one.within(start, end, shift) for one in self.pieces[self._span(start, end)]]
 
-    def put(self, start: int, end: int, pieces: Iterable[Piece] = ()) -> None:
+    def put(self, start: int, end: int, pieces: Iterable[DraftPiece] = ()) -> None:
         """Replace a range by these pieces, which lie in it."""
         span = self._span(start, end)
         old = self.pieces[span]

@@ -25,13 +25,13 @@ from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.chunk_maps import ChunkMaps
-from keelfs.client.data.draft import Piece
+from keelfs.client.data.draft import DraftPiece
 from keelfs.client.data.reader import Reader
 from keelfs.client.data.transfers import Transfers
 from keelfs.client.data.writer import SmallWrites, WriteLog, Writer, WriterHooks
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.layout import chunk_ranges, extent_ranges
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, NewSlice
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceToCommit
 
 FILE_SIZE_MAX = 2**57
 _CHUNKS_MAX = FILE_SIZE_MAX // CHUNK_BYTES
@@ -44,7 +44,7 @@ class FileHooks(NamedTuple):
 
     dirtied: Callable[[StoredFile], None]
     pressed: Callable[[], None]
-    committed: Callable[[Attr, Sequence[NewSlice], int, bool], None]
+    committed: Callable[[Attr, Sequence[SliceToCommit], int, bool], None]
     closed: Callable[[StoredFile], None]
     relieve: Callable[[int, int], Awaitable[bool]]
     log: Callable[[int], WriteLog] | None = None
@@ -218,7 +218,7 @@ class StoredFile:
         found = (self._reader or self._new_reader()).read(offset, size)
         return found if isinstance(found, (list, tuple)) else await found  # type: ignore[misc]  # nothing else is a sequence
 
-    def unsaved(self) -> Iterator[Piece]:
+    def unsaved(self) -> Iterator[DraftPiece]:
         dirty = self._writer.dirty
         reader = Reader(self.ino, self._settings, self._transfers, self._maps, dirty, lambda: (dirty.end, 0))
 
@@ -228,7 +228,7 @@ class StoredFile:
 
         for one in dirty.all_extents():
             start = one.chunk * CHUNK_BYTES + one.pos
-            yield Piece(start, start + one.use, start, read)
+            yield DraftPiece(start, start + one.use, start, read)
 
     async def flush(self) -> Attr | None:
         small = self._small
@@ -362,7 +362,7 @@ class StoredFile:
         """The contents are unchanged but stored elsewhere: drop the maps."""
         self._maps.drop(self._maps.version)
 
-    def _committed_now(self, attr: Attr, slices: Sequence[NewSlice], moved: bool) -> None:
+    def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:
         fields = attr.fields
         before, self._allocated = self._allocated, data_bytes_of(attr)
         replaced = sum([one.length for one in slices]) + before - self._allocated

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.buffers import Buffer, joined
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.url_client import UrlClient
 from keelfs.objects.object_store import (
     KeysRefused,
@@ -45,7 +45,7 @@ class PresignedStore:
         try:
             for at, (put, get) in enumerate(zip(urls.put, urls.get, strict=False)):
                 # The server may know of a second store before the mount does.
-                headers = Bucket.of(self._written[-1 if at == len(urls.put) - 1 else 0]).put_headers(sum(map(len, body)))
+                headers = BucketUrl.of(self._written[-1 if at == len(urls.put) - 1 else 0]).put_headers(sum(map(len, body)))
                 # The object exists if the answer to an earlier attempt was lost.
                 is_new = self._client.put(put, key, body, headers, get)
                 if not is_new and (found := self._client.get(get, key)) != joined(body):

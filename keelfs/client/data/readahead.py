@@ -29,7 +29,7 @@ _IDLE_S: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
-class Stream:
+class ReadStream:
     """A sequential reader. All numbers are offsets in its file, or bytes."""
 
     began: int
@@ -47,10 +47,10 @@ class Streams:
     """The streams of one file."""
 
     def __init__(self) -> None:
-        self._by_position: BoundedMap[int, Stream] = BoundedMap(_STREAMS_MAX)
+        self._by_position: BoundedMap[int, ReadStream] = BoundedMap(_STREAMS_MAX)
         self._beginnings: list[int] = []  # of the streams that have continued; sorted
 
-    def note(self, offset: int, size: int) -> Stream | None:
+    def note(self, offset: int, size: int) -> ReadStream | None:
         """Record a read. Returns the stream that it belongs to, or None if it looks random."""
         streams, near, end = self._by_position, offset >> _TOLERANCE_SHIFT, offset + size
         for position in (near, near + 1, near - 1):
@@ -68,17 +68,17 @@ class Streams:
                         del streams[position]
                         streams.put(end >> _TOLERANCE_SHIFT, stream)
                 return stream if stream.continued or not offset else None
-        streams.put(end >> _TOLERANCE_SHIFT, fresh := Stream(offset, end))
+        streams.put(end >> _TOLERANCE_SHIFT, fresh := ReadStream(offset, end))
         return None if offset else fresh
 
-    def stop_of(self, stream: Stream, size: int) -> int:
+    def stop_of(self, stream: ReadStream, size: int) -> int:
         """Where a stream will probably stop, in a file of `size` bytes. Forgets the beginnings that it has passed."""
         beginnings = self._beginnings
         at = bisect_right(beginnings, stream.began)
         del beginnings[at : bisect_left(beginnings, stream.next)]
         return min(beginnings[at], size) if at < len(beginnings) else size
 
-    def all(self) -> Iterable[Stream]:
+    def all(self) -> Iterable[ReadStream]:
         return self._by_position.values()
 
 
@@ -90,10 +90,10 @@ class ReadAhead:
         self._window_max = window_max
         self._capacity = capacity
         self._clock = clock
-        self._active_s: OrderedDict[Stream, float] = OrderedDict()  # when each has last advanced, oldest first
+        self._active_s: OrderedDict[ReadStream, float] = OrderedDict()  # when each has last advanced, oldest first
         self._reserved = 0
 
-    def plan(self, stream: Stream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
+    def plan(self, stream: ReadStream, offset: int, stop: int, *, waits: bool) -> tuple[int, int]:
         """Start and end of what to fetch now; there may be nothing between them. `offset`: of the stream's last read.
         `waits`: that read cannot be answered at once. `stop`: see Streams.stop_of. The caller rounds up to `stream.unit`."""
         if stream.next >= stop:  # also the only read of a small file
@@ -118,13 +118,13 @@ class ReadAhead:
         stream.plan_at = stream.next + min(unit, _TRUST * stream.continued)
         return start, end
 
-    def end(self, streams: Iterable[Stream]) -> None:
+    def end(self, streams: Iterable[ReadStream]) -> None:
         for stream in streams:
             if self._active_s.pop(stream, None) is not None:
                 self._reserved -= stream.reserved
                 stream.reserved = 0
 
-    def _renew(self, stream: Stream) -> None:
+    def _renew(self, stream: ReadStream) -> None:
         now_s = self._active_s[stream] = self._clock()
         self._active_s.move_to_end(stream)
         while now_s - self._active_s[oldest := next(iter(self._active_s))] > _IDLE_S:

@@ -23,17 +23,17 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.tier import Span
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.tier import BlockSpan
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data.chunk_maps import ChunkMaps
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import DirtyExtent
-from keelfs.client.data.readahead import Stream, Streams
+from keelfs.client.data.readahead import ReadStream, Streams
 from keelfs.client.data.transfers import Transfers
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.layout import block_ranges, chunk_ranges, extent_ranges
 from keelfs.objects.object_store import ObjectMissing
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
 
 _ZEROS: Final = memoryview(bytes(1 << 20))
 #: If one read needs this many separate segments of a block, the whole block is fetched.
@@ -53,8 +53,8 @@ class _Wanted(NamedTuple):
     ref: BlockRef
     start: int
     length: int
-    packed: Extent | None  # the extent that it is part of, if the block is a pack of small files
-    place: Place | None  # of its first byte; None for dirty data
+    packed: SliceExtent | None  # the extent that it is part of, if the block is a pack of small files
+    place: FilePosition | None  # of its first byte; None for dirty data
 
 
 class _MapUnknown(Exception):
@@ -119,7 +119,7 @@ class Reader:
         self._ahead.end(self._streams.all())
 
     async def _wait(
-        self, offset: int, size: int, stream: Stream | None, parts: list[Buffer | _Wanted] | None
+        self, offset: int, size: int, stream: ReadStream | None, parts: list[Buffer | _Wanted] | None
     ) -> Sequence[Buffer]:
         missed = ""
         while True:
@@ -202,7 +202,7 @@ class Reader:
             return []
         ref = BlockRef(slice_id, number, min(self._block_bytes, slice_size - number * self._block_bytes))
         here = self._source.read_now(ref, start, size)
-        return [here or _Wanted(ref, start, size, extent if self._is_packed(extent) else None, Place(self._ino, offset))]
+        return [here or _Wanted(ref, start, size, extent if self._is_packed(extent) else None, FilePosition(self._ino, offset))]
 
     def _committed(self, parts: list[Buffer | _Wanted], chunk: int, pos: int, length: int, visible: int) -> None:
         """Append the committed data of a range in a chunk. Data from `visible` on is ignored."""
@@ -237,7 +237,7 @@ class Reader:
         size: int,
         off: int,
         length: int,
-        extent: Extent | None = None,
+        extent: SliceExtent | None = None,
         chunk: int = 0,
     ) -> None:
         for number, start, amount, whole in block_ranges(size, off, length, self._block_bytes):
@@ -248,10 +248,12 @@ class Reader:
             elif extent is None:
                 parts.append(_Wanted(ref, start, amount, None, None))
             else:
-                place = Place(self._ino, chunk * CHUNK_BYTES + extent.pos + number * self._block_bytes + start - extent.off)
+                place = FilePosition(
+                    self._ino, chunk * CHUNK_BYTES + extent.pos + number * self._block_bytes + start - extent.off
+                )
                 parts.append(_Wanted(ref, start, amount, extent if self._is_packed(extent) else None, place))
 
-    def _is_packed(self, extent: Extent) -> bool:
+    def _is_packed(self, extent: SliceExtent) -> bool:
         """Whether the extent is in one block that mostly holds other data than this file's."""
         return 2 * self._sizes()[1] < extent.size <= self._block_bytes
 
@@ -266,7 +268,7 @@ class Reader:
                 with memoryview(block) as view:
                     parts.append(bytes(view[start : start + amount]))
 
-    def _prefetch(self, stream: Stream, offset: int, *, waits: bool) -> None:
+    def _prefetch(self, stream: ReadStream, offset: int, *, waits: bool) -> None:
         start, end = self._ahead.plan(stream, offset, self._streams.stop_of(stream, self._sizes()[1]), waits=waits)
         for chunk, pos, length in chunk_ranges(start, max(end - start, 0)):
             known = self._maps.get(chunk)
@@ -278,9 +280,9 @@ class Reader:
             for at, amount, extent, off in extent_ranges(known.extents, pos, length):
                 if extent is None or extent.inline or extent.slice == ZEROS or self._is_packed(extent):
                     continue
-                place = Place(self._ino, chunk * CHUNK_BYTES + at)
+                place = FilePosition(self._ino, chunk * CHUNK_BYTES + at)
                 for number, first, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
-                    span = Span(first, first + count).widened(stream.unit, size)._replace(start=first)
+                    span = BlockSpan(first, first + count).widened(stream.unit, size)._replace(start=first)
                     self._source.prefetch(BlockRef(extent.slice, number, size), span, place)
 
     async def _map_ahead(self, chunk: int) -> None:

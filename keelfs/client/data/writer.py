@@ -38,7 +38,7 @@ from keelfs.client.data.dirty_extent import Carrier, DirtyExtent
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.block import DIGEST_BYTES
 from keelfs.objects.layout import chunk_ranges
-from keelfs.objects.slices import CHUNK_BYTES, NewSlice
+from keelfs.objects.slices import CHUNK_BYTES, SliceToCommit
 
 if TYPE_CHECKING:
     from keelfs.client.blocks.settings import DataSettings
@@ -77,7 +77,7 @@ class WriterHooks(NamedTuple):
 
     dirtied: Callable[[], None]
     pressed: Callable[[], None]
-    committed: Callable[[Attr, Sequence[NewSlice], bool], None]
+    committed: Callable[[Attr, Sequence[SliceToCommit], bool], None]
     relieve: Callable[[int], Awaitable[bool]]
 
 
@@ -355,7 +355,7 @@ class Writer:
         return await self._hooks.relieve(offset)
 
     async def _commit_batch(self, batch: Sequence[DirtyExtent], *, append: bool = False) -> None:
-        slices: list[NewSlice] = []
+        slices: list[SliceToCommit] = []
         for extent in batch:
             carrier = extent.carrier
             if not carrier.slice:
@@ -365,7 +365,7 @@ class Writer:
             # The extents of a pack share one slice, whose digests are sent only once.
             is_first = not inline and not (slices and slices[-1].slice == carrier.slice)
             digests = b"".join([digest for _, digest in sorted(carrier.digests.items())]) if is_first else b""
-            slices.append(NewSlice(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
+            slices.append(SliceToCommit(extent.chunk, extent.pos, carrier.slice, size, extent.off, extent.use, inline, digests))
         if self._commits_stopped:  # checked last, because the session may have ended while we waited for slice numbers
             raise FsError(errno.EIO, "the session in which this data was written has ended")
         kill_priv, self._kill_priv = self._kill_priv, False

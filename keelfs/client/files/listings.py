@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.bounded import Recent
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, parent_of, parse
-from keelfs.client.cache.directory import END, Directory
+from keelfs.client.cache.directory import END, CachedDirectory
 from keelfs.client.cache.lookahead import Lookahead
 from keelfs.client.files.access_times import AccessTimes
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -174,7 +174,7 @@ class Listings:
             await self.page(directory, raising=True)
             strict = False
 
-    def _source(self, handle: DirHandle, cookie: int, strict: bool) -> Directory:
+    def _source(self, handle: DirHandle, cookie: int, strict: bool) -> CachedDirectory:
         """The listing in which the reader at `cookie` continues: the shared one, or a window of its own."""
         kept, window = self._dirs.at(handle.ino), handle.window
         if cookie <= _DOTS_END and not kept.huge:
@@ -226,7 +226,7 @@ class Listings:
         dots = [DirItem(b".", ino, DIRECTORY_TYPE, 1, None), DirItem(b"..", above or ino, DIRECTORY_TYPE, 2, None)]
         return dots[cookie:]
 
-    def _serve(self, handle: DirHandle, directory: Directory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:
+    def _serve(self, handle: DirHandle, directory: CachedDirectory, cookie: int, plus: bool) -> tuple[Sequence[DirItem], bool]:
         """Return known entries, and whether too many lack attributes. Returns about as many entries as the driver used the last
         time, since it drops the rest."""
         batch = handle.batch
@@ -264,19 +264,19 @@ class Listings:
 
     # pages
 
-    async def page(self, directory: Directory, *, raising: bool = False) -> None:
+    async def page(self, directory: CachedDirectory, *, raising: bool = False) -> None:
         """Fetch the next page of the listing, or join the request if one is under way."""
         task = directory.page or self._start_page(directory)
         error = await asyncio.shield(task)
         if raising and error is not None:
             raise FsError(error.errno, error.detail)
 
-    def _start_page(self, directory: Directory, *, first_chunks: bool = False) -> asyncio.Task[FsError | None]:
+    def _start_page(self, directory: CachedDirectory, *, first_chunks: bool = False) -> asyncio.Task[FsError | None]:
         task = asyncio.get_running_loop().create_task(self._fetch(directory, first_chunks or self._wants_chunks(directory)))
         directory.page = task
         return task
 
-    async def _fetch(self, directory: Directory, first_chunks: bool) -> FsError | None:
+    async def _fetch(self, directory: CachedDirectory, first_chunks: bool) -> FsError | None:
         tick = self._attrs.tick
         asked = directory.ask()
         era = directory.era
@@ -301,7 +301,7 @@ class Listings:
             self._ahead.add(ino, response, self._cache.opens.get)
         return response
 
-    def _take(self, directory: Directory, response: pb.Response, tick: int, asked: int) -> None:
+    def _take(self, directory: CachedDirectory, response: pb.Response, tick: int, asked: int) -> None:
         """Add a page to the listing. The loop runs for every entry of every listing, so it avoids unnecessary calls."""
         entries = response.entries
         last = 0
@@ -327,7 +327,7 @@ class Listings:
 
     # prefetch
 
-    def missed(self, directory: Directory, name: bytes) -> None:
+    def missed(self, directory: CachedDirectory, name: bytes) -> None:
         """A lookup missed the cache. After several misses, start to prefetch the directory."""
         if directory.filling or directory.huge:
             return
@@ -343,7 +343,7 @@ class Listings:
             directory.filling = True
             self._cache.run_in_background(self._prefetch(directory), "reading a directory ahead")
 
-    async def _prefetch(self, directory: Directory) -> None:
+    async def _prefetch(self, directory: CachedDirectory) -> None:
         pages = 0
         try:
             if directory.page is None and directory.cursor == END:
@@ -373,7 +373,7 @@ class Listings:
             self._look_into(parent)
         return _map_of(found)
 
-    def look_ahead(self, directory: Directory) -> None:
+    def look_ahead(self, directory: CachedDirectory) -> None:
         """A lookup has missed the cache. If the lookahead wants the directory's next page, that can answer it."""
         if directory.page is None and not directory.huge and self._wants_chunks(directory):
             self._start_page(directory)
@@ -408,7 +408,7 @@ class Listings:
     def _looks_ahead(self) -> bool:
         return self._ahead.is_paid and self._has_capacity
 
-    def _wants_chunks(self, directory: Directory) -> bool:
+    def _wants_chunks(self, directory: CachedDirectory) -> bool:
         """Whether the next page of this listing is the next one of the lookahead as well."""
         return self._looks_ahead and self._ahead.progress(directory.ino).cursor == directory.cursor != END
 

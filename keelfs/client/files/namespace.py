@@ -16,7 +16,7 @@ from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, type_of
-from keelfs.client.cache.directory import Directory
+from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.operations import Caller, DirItem
@@ -86,7 +86,7 @@ class Namespace:
         self._listings.missed(directory, name)
         return await self.ask_server(directory, name, caller)
 
-    async def ask_server(self, directory: Directory, name: bytes, caller: Caller) -> Attr | None:
+    async def ask_server(self, directory: CachedDirectory, name: bytes, caller: Caller) -> Attr | None:
         """Look the name up at the server, even if it is cached."""
         tick = self._attrs.tick
         asked = directory.ask()

@@ -19,7 +19,7 @@ from typing import Final
 
 from keelfs.base.errors import Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
-from keelfs.client.cache.directory import Directory
+from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
 from keelfs.client.operations import FIXED_FL
 from keelfs.objects.slices import ChunkMap
@@ -180,7 +180,7 @@ class DirHandle:
     ino: int
     batch: int = 64
     expected: int = 0  # the cookie of the last entry returned
-    window: Directory | None = None
+    window: CachedDirectory | None = None
     fills: KernelListing | None = None
     tick: int = 0  # when the kernel's copy was last known to have no outdated entry from this handle
 

@@ -66,7 +66,7 @@ class Pool:
 
 
 @dataclass(slots=True, eq=False)
-class Cover:
+class FileReservation:
     """A file's share of a pool, for its dirty data: `held` bytes reserved for `fresh` bytes of growth. They follow `tail` bytes
     in a unit that is charged already."""
 
@@ -94,7 +94,7 @@ class QuotaReservation:
         self._places: BoundedMap[Place, tuple[Pool, float]] = BoundedMap(PLACES_MAX)
         # Directories created here -> parent: they have no limits of their own.
         self._made: BoundedMap[int, int] = BoundedMap(PLACES_MAX)
-        self._covers: dict[int, Cover] = {}
+        self._covers: dict[int, FileReservation] = {}
         self._commits: dict[asyncio.Future[pb.Response], pb.Request] = {}  # those that use quota and have no answer yet
         self._renewal: dict[asyncio.Future[pb.Response], int] = {}  # while it is unfinished: its answers, with their inodes
         self._alarm = Alarm(self._tick, clock)
@@ -218,14 +218,14 @@ class QuotaReservation:
             directory = above
         return (directory, fields.uid, fields.gid, fields.nlink)
 
-    def _cover(self, file: OpenFile, pool: Pool) -> Cover:
+    def _cover(self, file: OpenFile, pool: Pool) -> FileReservation:
         attr, tail = self.attr_of(file.ino), 0
         if attr is not None and (size := size_of(attr)) and not file.dirty and data_bytes_of(attr) == units(size):
             tail = size % UNIT
-        made = self._covers[file.ino] = Cover(pool, tail)
+        made = self._covers[file.ino] = FileReservation(pool, tail)
         return made
 
-    def _draw(self, cover: Cover, growth: int) -> bool:
+    def _draw(self, cover: FileReservation, growth: int) -> bool:
         pool = cover.pool
         more = max(cover.lacks(growth), 0)
         if more > pool.idle:

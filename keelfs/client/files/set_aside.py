@@ -26,13 +26,13 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import NS, Attr
-from keelfs.client.blocks.url_source import Place
-from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.data.draft import Draft, DraftPiece
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.operations import FATTR_MODE, FATTR_MTIME, FATTR_SIZE
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import chunk_maps
-from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, Extent
+from keelfs.objects.slices import CHUNK_BYTES, ZEROS, ChunkMap, SliceExtent
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class SetAside(NamedTuple):
     place: str
 
 
-class OpenFiles(Protocol):
+class FileReopener(Protocol):
     """Reopening (reopening.py), as a replay of refused changes uses it."""
 
     def written(self) -> list[OpenFile]: ...
@@ -91,7 +91,7 @@ class SetAsideFiles:
     """For one volume of a client. `top`: the mountpoint or URL of its root."""
 
     def __init__(
-        self, meta: MetaClient, data: StoreDataPath, files: OpenFiles, dirs: DirCache, listed: SetAsideList, top: str
+        self, meta: MetaClient, data: StoreDataPath, files: FileReopener, dirs: DirCache, listed: SetAsideList, top: str
     ) -> None:
         self.meta = meta
         self.files = files
@@ -189,18 +189,18 @@ class SetAsideFiles:
     def commit(self, draft: Draft, commit: pb.CommitSlices) -> None:
         """Write a commit over a draft."""
         for new in commit.slices:
-            extent = Extent(new.pos, new.len, new.slice, new.off, new.size, bool(new.data))
+            extent = SliceExtent(new.pos, new.len, new.slice, new.off, new.size, bool(new.data))
             piece = self._piece(new.chunk, extent, ChunkMap((), {new.slice: new.data}), 0)
             draft.put(piece.start, piece.end, [piece] if new.slice else [])
 
-    def _piece(self, chunk: int, extent: Extent, known: ChunkMap, ino: int) -> Piece:
+    def _piece(self, chunk: int, extent: SliceExtent, known: ChunkMap, ino: int) -> DraftPiece:
         start = chunk * CHUNK_BYTES + extent.pos
 
         async def read(off: int, length: int) -> bytes:
-            place = Place(ino, start) if ino else None
+            place = FilePosition(ino, start) if ino else None
             return await self._data.compactor().read(extent._replace(off=off, length=length), known, place)
 
-        return Piece(start, start + extent.length, extent.off, read)
+        return DraftPiece(start, start + extent.length, extent.off, read)
 
     # --- copies ---
 

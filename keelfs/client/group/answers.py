@@ -15,8 +15,8 @@ from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.group import protocol
-from keelfs.client.group.channel import Channel, MemberUnfit
-from keelfs.client.group.holdings import Holdings
+from keelfs.client.group.channel import MemberChannel, MemberUnfit
+from keelfs.client.group.holdings import OwnedBlocks
 from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory, Overdraft
 from keelfs.client.group.protocol import (
     NO,
@@ -24,9 +24,9 @@ from keelfs.client.group.protocol import (
     SMALL_BYTES,
     WAIT,
     YES,
-    Kind,
-    Op,
-    Request,
+    BlockRequest,
+    FrameKind,
+    MemberOp,
     data_frame,
     getter,
     parts_for,
@@ -44,14 +44,14 @@ _WAVE_S: Final = 1.0  # older relays may have dropped the block
 T = TypeVar("T")
 
 
-class Answers:
+class Responder:
     """`holdings`: None if this member has no weight. `receiving`: the blocks that it reads from others."""
 
     def __init__(
         self,
         data: DataSettings,
         settings: GroupSettings,
-        holdings: Holdings | None,
+        holdings: OwnedBlocks | None,
         receiving: Lingering[Transfer],
         rights: Rights,
         memory: GroupMemory,
@@ -66,16 +66,16 @@ class Answers:
         self._sending, self._loading = memory.sending, memory.loading
         self._overdraft = Overdraft(max(data.buffer_bytes // 2 // data.block_bytes, 1))
         self._waves: dict[BlockRef, Wave] = {}
-        self._as_owner: dict[int, Callable[[Holdings, Channel, bytes, Request], Awaitable[None]]] = {
-            Op.FETCH: self._fetch,
-            **dict.fromkeys((Op.DIRECT, Op.FRESH, Op.COPY), self._send),
-            Op.HOLDS: self._holds,
-            **dict.fromkeys((Op.WARM, Op.PREFETCH), self._warm),
-            Op.EVICT: self._evict,
-            Op.PUT: self._put,
+        self._as_owner: dict[int, Callable[[OwnedBlocks, MemberChannel, bytes, BlockRequest], Awaitable[None]]] = {
+            MemberOp.FETCH: self._fetch,
+            **dict.fromkeys((MemberOp.DIRECT, MemberOp.FRESH, MemberOp.COPY), self._send),
+            MemberOp.HOLDS: self._holds,
+            **dict.fromkeys((MemberOp.WARM, MemberOp.PREFETCH), self._warm),
+            MemberOp.EVICT: self._evict,
+            MemberOp.PUT: self._put,
         }
 
-    async def answer(self, channel: Channel, asker: bytes, request: Request) -> None:
+    async def answer(self, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
         """Raises MemberFailed."""
         op, ref = request.op, request.ref
         if (parts := self._at_once(asker, request)) is not None:
@@ -83,33 +83,33 @@ class Answers:
             if rest := channel.begin_send(data_frame(size, size), *parts):
                 with self._sending.reserve(size, asker):  # it fits
                     await channel.write(rest)
-        elif op == Op.PING:
+        elif op == MemberOp.PING:
             await channel.send(YES)
-        elif op == Op.RELAY:  # the group has given out this block already
+        elif op == MemberOp.RELAY:  # the group has given out this block already
             await self._relay(channel, ref)
         elif op not in self._as_owner or self._holdings is None or not self._is_valid(request):
             await channel.send(NO)
-        elif op == Op.PUT or self._rights.is_known(ref) or await self._rights.confirm(ref, request.place):
+        elif op == MemberOp.PUT or self._rights.is_known(ref) or await self._rights.confirm(ref, request.place):
             await self._as_owner[op](self._holdings, channel, asker, request)
         else:
             await channel.send(NO)
 
-    def _at_once(self, asker: bytes, request: Request) -> list[Buffer] | None:
+    def _at_once(self, asker: bytes, request: BlockRequest) -> list[Buffer] | None:
         """The answer to a small read from the page cache, by the shortest way. None for any other request."""
         holdings = self._holdings
-        if request.op != Op.FETCH or holdings is None or not (self._is_valid(request) and request.is_short):
+        if request.op != MemberOp.FETCH or holdings is None or not (self._is_valid(request) and request.is_short):
             return None
         may_send = self._rights.is_known(request.ref) and self._sending.fits(SHORT_BYTES, asker)
         return holdings.files.read_now(request) if may_send else None
 
-    def _is_valid(self, request: Request) -> bool:
+    def _is_valid(self, request: BlockRequest) -> bool:
         ref = request.ref
         if (origin := ref.slice >> ORIGIN_SHIFT) and origin not in self._origins:
             return False
         is_block = 0 < ref.size <= self._block_bytes and ref.number < CHUNK_BYTES // self._block_bytes
         return is_block and request.first + request.segments <= block.segment_count(ref.size)
 
-    async def _fetch(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+    async def _fetch(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
         ref = request.ref
         if request.segments or ref.size <= SMALL_BYTES:
             await self._send(holdings, channel, asker, request)
@@ -118,7 +118,7 @@ class Answers:
         if wave is None or now_s - wave.began_s > _WAVE_S:
             wave = self._waves[ref] = Wave(now_s)
         if (relay := wave.relay_for(asker)) is not None:
-            await channel.send(protocol.FRAME.pack(Kind.ELSEWHERE, 0, len(relay)), relay)
+            await channel.send(protocol.FRAME.pack(FrameKind.ELSEWHERE, 0, len(relay)), relay)
             return
         wave.sending += 1
         try:
@@ -131,19 +131,23 @@ class Answers:
         if not wave.sending and self._waves.get(ref) is wave:
             del self._waves[ref]
 
-    async def _send(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+    async def _send(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
         """It holds no memory while it waits for the store, which may hang."""
         op, ref = request.op, request.ref
-        load = holdings.reload(ref, request.place) if op == Op.FRESH else holdings.loading(ref)
+        load = holdings.reload(ref, request.place) if op == MemberOp.FRESH else holdings.loading(ref)
         if load is None:
             with self._sending.reserve(request.answer_bytes_max, asker) as granted:
                 has_memory = await self._wait_for(channel, granted)
                 if has_memory and (parts := await self._wait_for(channel, holdings.files.read(request))):
                     await protocol.send_data(channel, parts)
                     return
-            if has_memory and op != Op.COPY and not (request.segments and holdings.is_full):
+            if has_memory and op != MemberOp.COPY and not (request.segments and holdings.is_full):
                 load = holdings.load(ref, request.place)
-        if load is not None and (op != Op.COPY or load.needs_no_member) and (data := await self._wait_for(channel, load.data)):
+        if (
+            load is not None
+            and (op != MemberOp.COPY or load.needs_no_member)
+            and (data := await self._wait_for(channel, load.data))
+        ):
             with self._sending.reserve(request.answer_bytes_max, asker) as granted:
                 with self._overdraft.keeping(id(data)) as may_keep:
                     if not (may_keep or granted.done()):
@@ -156,7 +160,7 @@ class Answers:
         load = data = parts = None  # the asker may not read this either
         await channel.send(NO)
 
-    async def _relay(self, channel: Channel, ref: BlockRef) -> None:
+    async def _relay(self, channel: MemberChannel, ref: BlockRef) -> None:
         transfer, sent = self._receiving.get(ref), 0
         with self._overdraft.keeping(id(transfer)) as may_keep:
             while may_keep and transfer is not None and not transfer.has_failed:
@@ -170,18 +174,18 @@ class Answers:
         del transfer  # the asker may not read this either
         await channel.send(NO)
 
-    async def _holds(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+    async def _holds(self, holdings: OwnedBlocks, channel: MemberChannel, _: bytes, request: BlockRequest) -> None:
         await channel.send(YES if await self._wait_for(channel, holdings.holds(request.ref)) else NO)
 
-    async def _warm(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
-        is_kept = holdings.warm(request.ref, request.place, is_requested=request.op == Op.WARM)
+    async def _warm(self, holdings: OwnedBlocks, channel: MemberChannel, _: bytes, request: BlockRequest) -> None:
+        is_kept = holdings.warm(request.ref, request.place, is_requested=request.op == MemberOp.WARM)
         await channel.send(YES if await self._wait_for(channel, is_kept) else NO)
 
-    async def _evict(self, holdings: Holdings, channel: Channel, _: bytes, request: Request) -> None:
+    async def _evict(self, holdings: OwnedBlocks, channel: MemberChannel, _: bytes, request: BlockRequest) -> None:
         await self._wait_for(channel, holdings.evict(request.ref))
         await channel.send(YES)
 
-    async def _put(self, holdings: Holdings, channel: Channel, asker: bytes, request: Request) -> None:
+    async def _put(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
         ref = request.ref
         arriving: asyncio.Future[memoryview | None] = self._loop.create_future()
         with self._loading.reserve(max(ref.size, WORK_BYTES_MIN), asker) as granted:
@@ -198,7 +202,7 @@ class Answers:
                 arriving.set_result(transfer.data if transfer.is_complete else None)
             await channel.send(YES if await self._wait_for(channel, load.is_kept) else NO)
 
-    async def _wait_for(self, channel: Channel, future: asyncio.Future[T]) -> T | None:
+    async def _wait_for(self, channel: MemberChannel, future: asyncio.Future[T]) -> T | None:
         """The future's result, or None if the asker cannot wait that long. WAIT frames follow the clock, because an answer may
         wait for several things in a row, and for each only briefly."""
         silence_s = self._settings.silence_s

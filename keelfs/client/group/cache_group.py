@@ -26,17 +26,17 @@ from keelfs.base.workers import Workers
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.url_source import Place, UrlSource
-from keelfs.client.group.answers import Answers
+from keelfs.client.blocks.url_source import FilePosition, UrlSource
+from keelfs.client.group.answers import Responder
 from keelfs.client.group.channel import MemberUnfit
-from keelfs.client.group.digests import NO_DIGEST, Digests
-from keelfs.client.group.holdings import Holdings
-from keelfs.client.group.listener import Listener, open_port
+from keelfs.client.group.digests import NO_DIGEST, BlockDigests
+from keelfs.client.group.holdings import OwnedBlocks
+from keelfs.client.group.listener import MemberListener, open_port
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
 from keelfs.client.group.peers import Peers
-from keelfs.client.group.placement import RANKS, Member
-from keelfs.client.group.protocol import SMALL_BYTES, Op, Request, getter, parts_for
+from keelfs.client.group.placement import RANKS, CacheMember
+from keelfs.client.group.protocol import SMALL_BYTES, BlockRequest, MemberOp, getter, parts_for
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.client.group.rights import Rights
 from keelfs.client.group.settings import GroupSettings
@@ -78,15 +78,15 @@ class CacheGroup:
         self._network = Workers("group-network", _NETWORK_THREADS)
         self._verifying = Workers("group-verify", _VERIFYING_THREADS)
         self.peers = Peers(self.membership, settings, self._network)
-        self.digests = Digests(meta, settings)
+        self.digests = BlockDigests(meta, settings)
         self.holdings = None
         if cache is not None and settings.weight:
-            self.holdings = Holdings(store, data, cache, urls, self.membership, self.peers, self.memory, self.download)
+            self.holdings = OwnedBlocks(store, data, cache, urls, self.membership, self.peers, self.memory, self.download)
         self.receiving: Lingering[Transfer] = Lingering(self.memory.received)
         rights = Rights(meta, settings.silence_s / 2)
-        self.answers = Answers(data, settings, self.holdings, self.receiving, rights, self.memory)
+        self.answers = Responder(data, settings, self.holdings, self.receiving, rights, self.memory)
         self._trailer = lru_cache(_TRAILERS_MAX)(self._proven_trailer)
-        self._listener: Listener | None = None
+        self._listener: MemberListener | None = None
         self._starting = BackgroundTasks()
         self._offers = BackgroundTasks()
         self._is_behind = False  # the group is so far behind that writers leave blocks out
@@ -99,7 +99,7 @@ class CacheGroup:
     async def start(self) -> None:
         """Listen and join; wait a few seconds for the list of members. Raises ClientError if it cannot listen."""
         sock, host = await asyncio.to_thread(open_port, self.settings.listen, self._servers)
-        self._listener = Listener(sock, self.membership, self.settings, self.answers, self._network)
+        self._listener = MemberListener(sock, self.membership, self.settings, self.answers, self._network)
         self.membership.join(host, sock.getsockname()[1])
         await self.membership.find(self.membership.key, _JOIN_S + self.settings.silence_s)
 
@@ -128,17 +128,17 @@ class CacheGroup:
 
     # reading
 
-    async def read(self, ref: BlockRef, place: Place | None, first: int, count: int) -> memoryview | None:
+    async def read(self, ref: BlockRef, place: FilePosition | None, first: int, count: int) -> memoryview | None:
         """The verified payload of `count` segments from number `first` on. Raises FsError only for a missing key."""
-        found = await self._read(Request(Op.FETCH, ref, place, first, count))
+        found = await self._read(BlockRequest(MemberOp.FETCH, ref, place, first, count))
         return None if found is None else found[1]
 
-    async def read_whole(self, ref: BlockRef, place: Place | None) -> tuple[Buffer, memoryview] | None:
+    async def read_whole(self, ref: BlockRef, place: FilePosition | None) -> tuple[Buffer, memoryview] | None:
         """The verified object as stored, and the payload of its segments. Raises FsError only for a missing key."""
-        found = await self._read(Request(Op.FETCH, ref, place))
+        found = await self._read(BlockRequest(MemberOp.FETCH, ref, place))
         return None if found is None else (found[0][: -block.hashes_bytes(ref.size)], found[1])
 
-    async def _read(self, request: Request) -> tuple[memoryview, memoryview] | None:
+    async def _read(self, request: BlockRequest) -> tuple[memoryview, memoryview] | None:
         """The answer, and the payload of its segments."""
         owner = self.owner(request.ref)
         digest = b"" if owner is None else self.digests.known(request.ref) or await self.digests.of(request.ref, request.place)
@@ -149,7 +149,7 @@ class CacheGroup:
             if data is None:
                 if relay is None or self._loop.time() >= self.peers.peer_timeout.due_s(since_s, request.ref):
                     break
-                request = request._replace(op=Op.DIRECT)
+                request = request._replace(op=MemberOp.DIRECT)
                 continue
             try:
                 segments = await self._verify(request, digest, data)
@@ -157,8 +157,8 @@ class CacheGroup:
                 self.receiving.drop(request.ref)
                 if relay is not None:
                     self.peers.shun(relay)
-                if request.op != Op.FRESH:
-                    request = request._replace(op=Op.FRESH if relay is None else Op.DIRECT)
+                if request.op != MemberOp.FRESH:
+                    request = request._replace(op=MemberOp.FRESH if relay is None else MemberOp.DIRECT)
                     continue
                 if not is_mine:
                     self.peers.blame(owner, MemberUnfit(f"it sends wrong data: {error}"))
@@ -168,7 +168,7 @@ class CacheGroup:
         self.misses += 1
         return None
 
-    async def _verify(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
+    async def _verify(self, request: BlockRequest, digest: bytes, data: memoryview) -> memoryview:
         if request.is_short:  # not by the length of `data`, which may be compressed
             try:
                 return self._verified(request, digest, data)
@@ -176,7 +176,7 @@ class CacheGroup:
                 pass  # the key is new, and only a thread may read it
         return await self._verifying.run(self._verified, request, digest, data)
 
-    def _verified(self, request: Request, digest: bytes, data: memoryview) -> memoryview:
+    def _verified(self, request: BlockRequest, digest: bytes, data: memoryview) -> memoryview:
         trailer, hashes = self._trailer(request.ref, digest, bytes(data[-request.end_bytes :]))
         if request.segments:
             return block.verify_by_hashes(trailer, hashes, request.first, request.segments, data)
@@ -194,19 +194,19 @@ class CacheGroup:
             return plain, hashes
         return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
-    def owner(self, ref: BlockRef) -> Member | None:
+    def owner(self, ref: BlockRef) -> CacheMember | None:
         """None if the group has no member with a weight that is not avoided."""
         for member in self.membership.placement.ranked(ref):
             if member.key not in self.peers.avoided:
                 return member
         return None
 
-    async def _load(self, request: Request) -> memoryview | None:
+    async def _load(self, request: BlockRequest) -> memoryview | None:
         """As the owner."""
         holdings, ref = self.holdings, request.ref
         if holdings is None:
             return None
-        load = holdings.reload(ref, request.place) if request.op == Op.FRESH else holdings.loading(ref)
+        load = holdings.reload(ref, request.place) if request.op == MemberOp.FRESH else holdings.loading(ref)
         parts = None
         if load is None:
             parts = holdings.files.read_now(request) if request.is_short else None
@@ -221,7 +221,9 @@ class CacheGroup:
             parts = parts_for(request, getter(data))
         return memoryview(buffers.joined(parts))
 
-    async def _receive(self, owner: Member, request: Request, since_s: float) -> tuple[memoryview | None, Member | None]:
+    async def _receive(
+        self, owner: CacheMember, request: BlockRequest, since_s: float
+    ) -> tuple[memoryview | None, CacheMember | None]:
         """The answer, and the relay that the owner has named. A large block is passed on to others while it arrives."""
         ref, transfer, relay = request.ref, Transfer(request.answer_bytes_max), None
         if request.segments or ref.size <= SMALL_BYTES:
@@ -230,10 +232,10 @@ class CacheGroup:
         self.receiving.begin(ref, transfer)
         try:
             answer = await self.peers.ask(owner, request, transfer, (), since_s)
-            if isinstance(answer, bytes) and request.op == Op.FETCH:
+            if isinstance(answer, bytes) and request.op == MemberOp.FETCH:
                 relay = self.membership.members.get(answer, owner)
                 if relay is not owner and relay.key not in self.peers.shunned:
-                    await self.peers.ask(relay, Request(Op.RELAY, ref), transfer, (), since_s)
+                    await self.peers.ask(relay, BlockRequest(MemberOp.RELAY, ref), transfer, (), since_s)
         finally:
             if not transfer.is_complete:
                 transfer.fail()
@@ -264,11 +266,11 @@ class CacheGroup:
         if self.holdings is not None and (owner is None or owner.key == self.membership.key):
             await self.holdings.keep(ref, parts)
         elif owner is not None:
-            await self.peers.ask(owner, Request(Op.PUT, ref), body=parts)
+            await self.peers.ask(owner, BlockRequest(MemberOp.PUT, ref), body=parts)
 
     # warm-ups
 
-    async def warm(self, ref: BlockRef, place: Place, *, is_requested: bool = True) -> None:
+    async def warm(self, ref: BlockRef, place: FilePosition, *, is_requested: bool = True) -> None:
         """Return when the block's owner has it on disk. No bytes come here. `is_requested` is False for a prefetch, which
         evicts no block that is in use. Raises FsError."""
         if not await self.digests.of(ref, place):
@@ -280,7 +282,10 @@ class CacheGroup:
             if self.holdings is not None and owner.key == self.membership.key:
                 is_kept = await asyncio.shield(self.holdings.warm(ref, place, is_requested=is_requested))
             else:
-                is_kept = await self.peers.ask(owner, Request(Op.WARM if is_requested else Op.PREFETCH, ref, place)) is True
+                is_kept = (
+                    await self.peers.ask(owner, BlockRequest(MemberOp.WARM if is_requested else MemberOp.PREFETCH, ref, place))
+                    is True
+                )
             if is_kept:
                 return
             if owner.key not in self.peers.avoided:
@@ -288,19 +293,19 @@ class CacheGroup:
         assert owner is not None
         raise FsError(errno.EIO, f"the member at {owner.host}:{owner.port} cannot fetch it, or has no room for it")
 
-    async def holds(self, ref: BlockRef, place: Place) -> bool:
+    async def holds(self, ref: BlockRef, place: FilePosition) -> bool:
         """Whether the block's owner has it, and readers can verify it."""
         if not await self.digests.of(ref, place):
             return False
         owner = self.owner(ref)
         if owner is not None and owner.key != self.membership.key:
-            return await self.peers.ask(owner, Request(Op.HOLDS, ref, place)) is True
+            return await self.peers.ask(owner, BlockRequest(MemberOp.HOLDS, ref, place)) is True
         return self.holdings is not None and bool(await self.holdings.holds(ref))
 
-    async def evict(self, ref: BlockRef, place: Place) -> None:
+    async def evict(self, ref: BlockRef, place: FilePosition) -> None:
         """Remove a block from its owner, and from the members that stand in for it."""
         for member in self.membership.placement.ranked(ref):
             if member.key != self.membership.key:
-                await self.peers.ask(member, Request(Op.EVICT, ref, place))
+                await self.peers.ask(member, BlockRequest(MemberOp.EVICT, ref, place))
             elif self.holdings is not None:
                 await asyncio.shield(self.holdings.evict(ref))

@@ -21,7 +21,7 @@ from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import ClientError
 from keelfs.base.workers import Workers
-from keelfs.client.group.records import Records
+from keelfs.client.group.records import RecordCipher
 from keelfs.objects.cipher import TAG_BYTES
 
 _LENGTH: Final = struct.Struct("<I")
@@ -50,7 +50,7 @@ class MemberLate(MemberUnfit):
     """The time for the exchange is over."""
 
 
-class Channel:
+class MemberChannel:
     """One task uses it at a time. `silence_s`: the longest wait for any progress. `until_s`: by the loop's clock, when the
     current exchange must be over. Then `extend` may return a later time. The handshake sets `sending` and `receiving`."""
 
@@ -58,8 +58,8 @@ class Channel:
         self.silence_s = silence_s
         self.until_s = math.inf
         self.extend: Callable[[], float] | None = None
-        self.sending: Records | None = None
-        self.receiving: Records | None = None
+        self.sending: RecordCipher | None = None
+        self.receiving: RecordCipher | None = None
         self._sock = sock
         self._threads = threads
         self._inbox = b""  # received, and not yet read

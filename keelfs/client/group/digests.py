@@ -9,7 +9,7 @@ from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import cancel_all
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
@@ -27,7 +27,7 @@ NO_DIGEST: Final = (
 _log = get_logger(__name__)
 
 
-class Digests:
+class BlockDigests:
     """For the event loop."""
 
     def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
@@ -43,7 +43,7 @@ class Digests:
         """Empty if the block has none, or if it has not been asked for."""
         return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
 
-    async def of(self, ref: BlockRef, place: Place | None) -> bytes:
+    async def of(self, ref: BlockRef, place: FilePosition | None) -> bytes:
         """Empty if the block has none, or if the service does not answer within the group's timeout."""
         if ref.slice not in self._known and place is not None and self._meta.connected:
             if ref.slice not in self._asking:
@@ -54,7 +54,7 @@ class Digests:
     async def close(self) -> None:
         await cancel_all(self._asking.values())
 
-    async def _ask(self, slice_id: int, place: Place) -> None:
+    async def _ask(self, slice_id: int, place: FilePosition) -> None:
         try:
             async with asyncio.timeout(self._settings.silence_s):  # noqa: TID251  # no operation runs this
                 found = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)

@@ -16,7 +16,7 @@ from keelfs.client.blocks.block_cache import UNVERIFIED, BlockCache, CacheDisk
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.open_files import CacheFile, OpenCacheFiles
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.group.protocol import Request, parts_for
+from keelfs.client.group.protocol import BlockRequest, parts_for
 from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt
 
@@ -29,7 +29,7 @@ class HeldFiles:
         self._objects = settings.objects
         self._open = OpenCacheFiles(settings.block_bytes, descriptor_limit.raised())
 
-    def read_now(self, request: Request) -> list[Buffer] | None:
+    def read_now(self, request: BlockRequest) -> list[Buffer] | None:
         """The parts of a short answer, if its file is open and the page cache has them."""
         if (file := self._open.get(request.ref)) is None:
             return None
@@ -38,7 +38,7 @@ class HeldFiles:
         except (BlockCorrupt, OSError):
             return None
 
-    def read(self, request: Request) -> asyncio.Future[list[Buffer] | None]:
+    def read(self, request: BlockRequest) -> asyncio.Future[list[Buffer] | None]:
         """The parts of the answer. None if the file is missing. A file that cannot have them is removed."""
         name = self._name(request.ref)
         return self._cache.run(name, partial(self._read, name, request))
@@ -73,7 +73,7 @@ class HeldFiles:
 
     # in threads
 
-    def _read(self, name: str, request: Request, disk: CacheDisk) -> list[Buffer] | None:
+    def _read(self, name: str, request: BlockRequest, disk: CacheDisk) -> list[Buffer] | None:
         if (file := _opened(disk, name, request.ref)) is None:
             return None
         parts = None

@@ -11,10 +11,10 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from keelfs.client.group.channel import Channel, MemberFailed, MemberUnfit
+from keelfs.client.group.channel import MemberChannel, MemberFailed, MemberUnfit
 from keelfs.client.group.membership import GroupMembership
-from keelfs.client.group.placement import Member
-from keelfs.client.group.records import Records
+from keelfs.client.group.placement import CacheMember
+from keelfs.client.group.records import RecordCipher
 from keelfs.protos.group_limits import KEY_BYTES
 
 #: By whether the member encrypts.
@@ -24,7 +24,7 @@ _PROOF_BYTES: Final = 32
 _MISMATCH: Final = "only one of the two members has --no-group-encryption; give it to all members or to none"
 
 
-async def greet(channel: Channel, membership: GroupMembership, member: Member, *, is_encrypted: bool) -> None:
+async def greet(channel: MemberChannel, membership: GroupMembership, member: CacheMember, *, is_encrypted: bool) -> None:
     """For the side that connects."""
     magic, private = MAGICS[is_encrypted], X25519PrivateKey.generate()
     hello = magic + membership.key + private.public_key().public_bytes_raw()
@@ -41,7 +41,7 @@ async def greet(channel: Channel, membership: GroupMembership, member: Member, *
     await channel.write(proof(secret, b"client", said))
 
 
-async def admit(channel: Channel, membership: GroupMembership, *, is_encrypted: bool) -> Member:
+async def admit(channel: MemberChannel, membership: GroupMembership, *, is_encrypted: bool) -> CacheMember:
     """For the side that listens. Returns the member at the other end."""
     magic, its_magic = MAGICS[is_encrypted], await channel.read(_MAGIC_BYTES)
     if its_magic not in MAGICS.values():
@@ -67,10 +67,10 @@ def proof(secret: bytes, role: bytes, said: bytes) -> bytes:
     return hmac.digest(secret, role + said, "sha256")
 
 
-def _directions(private: X25519PrivateKey, its_key: bytes, said: bytes) -> tuple[Records, Records]:
+def _directions(private: X25519PrivateKey, its_key: bytes, said: bytes) -> tuple[RecordCipher, RecordCipher]:
     """From the side that connects, and to it."""
     try:
         secret = private.exchange(X25519PublicKey.from_public_bytes(its_key))
     except ValueError as error:
         raise MemberUnfit("its key for this connection is not valid") from error
-    return Records(secret, b"client" + said), Records(secret, b"server" + said)
+    return RecordCipher(secret, b"client" + said), RecordCipher(secret, b"server" + said)

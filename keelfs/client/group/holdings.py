@@ -28,12 +28,12 @@ from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.store_requests import StoreRequests
-from keelfs.client.blocks.url_source import Place, UrlSource
+from keelfs.client.blocks.url_source import FilePosition, UrlSource
 from keelfs.client.group.files import HeldFiles
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.memory import WORK_BYTES_MIN, GroupMemory
 from keelfs.client.group.peers import Peers
-from keelfs.client.group.protocol import Op, Request
+from keelfs.client.group.protocol import BlockRequest, MemberOp
 from keelfs.client.group.relay import Lingering, Transfer
 from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt
@@ -51,7 +51,7 @@ _log = get_logger(__name__)
 
 
 @dataclass(slots=True, eq=False)
-class Load:
+class BlockLoad:
     """One block on its way to the disk. The futures are shared: do not cancel them."""
 
     data: asyncio.Future[Buffer | None]
@@ -66,7 +66,7 @@ class Load:
         return (self.is_from_store and self.has_memory) or self.data.done()
 
 
-class Holdings:
+class OwnedBlocks:
     """For the event loop. `pace` limits all downloads of this process. Futures are shared: do not cancel them."""
 
     def __init__(
@@ -93,7 +93,7 @@ class Holdings:
         self._threads = Workers("group-fetch", 2 * settings.requests_max)
         timeout_s = min(settings.store.timeout_s, _REQUEST_S)
         self.requests = StoreRequests(self._threads, LoopClock(), at_once=settings.requests_max, timeout_s=timeout_s, pace=pace)
-        self._loads: Lingering[Load] = Lingering(memory.loaded)
+        self._loads: Lingering[BlockLoad] = Lingering(memory.loaded)
         self.loading = self._loads.get
         self._tasks = BackgroundTasks()
         self._full_until_s = self._quiet_until_s = 0.0
@@ -112,14 +112,14 @@ class Holdings:
         is_coming.set_result(True)
         return is_coming
 
-    def load(self, ref: BlockRef, place: Place | None) -> Load:
+    def load(self, ref: BlockRef, place: FilePosition | None) -> BlockLoad:
         """Fetch a block that is not on the disk, unless that is under way or has just happened."""
         return self.loading(ref) or self._begin(ref, partial(self._fetch, ref, place))
 
-    def reload(self, ref: BlockRef, place: Place | None) -> Load:
+    def reload(self, ref: BlockRef, place: FilePosition | None) -> BlockLoad:
         """Replace a copy that a reader has found damaged."""
 
-        async def replace(load: Load) -> bool:
+        async def replace(load: BlockLoad) -> bool:
             await self.files.remove(ref, is_damaged=True)
             return await self._fetch(ref, place, load)
 
@@ -129,7 +129,7 @@ class Holdings:
             load.is_from_store = True
         return load
 
-    def warm(self, ref: BlockRef, place: Place | None, *, is_requested: bool) -> asyncio.Future[bool]:
+    def warm(self, ref: BlockRef, place: FilePosition | None, *, is_requested: bool) -> asyncio.Future[bool]:
         """Whether the block is on the disk in the end. `is_requested`: by a user, so it evicts whatever is necessary."""
         is_there = self.files.prepare if is_requested else self.files.holds
 
@@ -143,10 +143,10 @@ class Holdings:
 
         return self._tasks.start(warm())
 
-    def expect(self, ref: BlockRef, arriving: asyncio.Future[memoryview | None]) -> Load | None:
+    def expect(self, ref: BlockRef, arriving: asyncio.Future[memoryview | None]) -> BlockLoad | None:
         """Keep a block that its writer sends. The caller has the memory for it. None: it is not wanted."""
 
-        async def receive(load: Load) -> bool:
+        async def receive(load: BlockLoad) -> bool:
             return await self._publish(ref, load, await self._checked(ref, await asyncio.shield(arriving)))
 
         return None if self.is_full or self.loading(ref) else self._begin(ref, receive)
@@ -166,7 +166,7 @@ class Holdings:
         self._threads.close()
         self.files.close()
 
-    def _begin(self, ref: BlockRef, work: Callable[[Load], Awaitable[bool]]) -> Load:
+    def _begin(self, ref: BlockRef, work: Callable[[BlockLoad], Awaitable[bool]]) -> BlockLoad:
         async def run() -> None:
             is_kept = False
             try:
@@ -177,17 +177,19 @@ class Holdings:
                 load.is_kept.set_result(is_kept)
                 self._loads.end(ref, load, keep=load.data.result() is not None)
 
-        load = Load(self._loop.create_future(), self._loop.create_future())
+        load = BlockLoad(self._loop.create_future(), self._loop.create_future())
         self._loads.begin(ref, load)
         self._tasks.start(run())
         return load
 
-    async def _fetch(self, ref: BlockRef, place: Place | None, load: Load) -> bool:
+    async def _fetch(self, ref: BlockRef, place: FilePosition | None, load: BlockLoad) -> bool:
         with self._share.reserve(max(ref.size, WORK_BYTES_MIN)) as granted:
             load.has_memory = await granted
             data = None
             if not load.is_from_store:
-                if parts := await self.files.read(Request(Op.COPY, ref)):  # another load has ended since the caller looked
+                if parts := await self.files.read(
+                    BlockRequest(MemberOp.COPY, ref)
+                ):  # another load has ended since the caller looked
                     load.data.set_result(parts[0])
                     return True
                 data = await self._from_next(ref, place)
@@ -196,21 +198,21 @@ class Holdings:
                 data = await self._from_store(ref, place)
             return await self._publish(ref, load, data)
 
-    async def _publish(self, ref: BlockRef, load: Load, data: Buffer | None) -> bool:
+    async def _publish(self, ref: BlockRef, load: BlockLoad, data: Buffer | None) -> bool:
         """Readers get the block while it is written to the disk."""
         load.data.set_result(data)
         return data is not None and await self.keep(ref, (data,), is_read=load.is_read)
 
-    async def _from_next(self, ref: BlockRef, place: Place | None) -> Buffer | None:
+    async def _from_next(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
         other = next((one for one in self._membership.placement.ranked(ref) if one.key != self._membership.key), None)
-        if other is None or not await self._peers.peek(other, Request(Op.HOLDS, ref, place)):
+        if other is None or not await self._peers.peek(other, BlockRequest(MemberOp.HOLDS, ref, place)):
             return None
-        request = Request(Op.COPY, ref, place)
+        request = BlockRequest(MemberOp.COPY, ref, place)
         transfer = Transfer(request.answer_bytes_max)
         await self._peers.ask(other, request, transfer, since_s=self._peers.half_spent())
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
-    async def _from_store(self, ref: BlockRef, place: Place | None) -> Buffer | None:
+    async def _from_store(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
         """After damage or a refused URL it tries once more."""
         key, urls = self._objects.key(*ref), self._urls
         if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):

@@ -19,8 +19,8 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.group import handshake, protocol
-from keelfs.client.group.answers import Answers
-from keelfs.client.group.channel import Channel, MemberFailed
+from keelfs.client.group.answers import Responder
+from keelfs.client.group.channel import MemberChannel, MemberFailed
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.volume_url import Address
@@ -56,11 +56,11 @@ def _route_to(servers: Sequence[Address]) -> str:
         return _route_to(servers[1:])
 
 
-class Listener:
+class MemberListener:
     """Serves `sock`, and closes it in the end."""
 
     def __init__(
-        self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Answers, threads: Workers
+        self, sock: socket.socket, membership: GroupMembership, settings: GroupSettings, answers: Responder, threads: Workers
     ) -> None:
         self._threads = threads
         self._sock = sock
@@ -101,9 +101,9 @@ class Listener:
                 self._loop.remove_reader(self._sock.fileno())
                 self._pause.set(_ACCEPT_PAUSE_S)
                 return
-            self._tasks.start(self._serve(Channel(sock, self._threads, self._settings.silence_s)))
+            self._tasks.start(self._serve(MemberChannel(sock, self._threads, self._settings.silence_s)))
 
-    async def _serve(self, channel: Channel) -> None:
+    async def _serve(self, channel: MemberChannel) -> None:
         task = asyncio.current_task()  # noqa: TID251  # no operation runs this
         assert task is not None
         try:

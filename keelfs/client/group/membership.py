@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
-from keelfs.client.group.placement import Member, Placement
+from keelfs.client.group.placement import BlockPlacement, CacheMember
 from keelfs.client.group.settings import GroupSettings
 from keelfs.client.session.events import RECONNECTED
 from keelfs.client.session.meta_client import MetaClient
@@ -36,8 +36,8 @@ class GroupMembership:
         self._private = X25519PrivateKey.generate()
         self.key = self._private.public_key().public_bytes_raw()
         self._entry = pb.GroupMember(key=self.key, weight=settings.weight, seed=seed)
-        self.members: dict[bytes, Member] = {}
-        self.placement = Placement(())
+        self.members: dict[bytes, CacheMember] = {}
+        self.placement = BlockPlacement(())
         self.refusal = ""  # why the service has refused the last attempt
         self.has_left = asyncio.Event()
         self._digest = 0
@@ -59,7 +59,7 @@ class GroupMembership:
         self._set({})
         self.has_left.set()
 
-    async def find(self, key: bytes, wait_s: float) -> Member | None:
+    async def find(self, key: bytes, wait_s: float) -> CacheMember | None:
         """The member with this key. Its entry may still be on its way here."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(wait_s):  # noqa: TID251  # no operation runs this
@@ -71,7 +71,7 @@ class GroupMembership:
         """Wait for the next list."""
         await self._changed.wait()
 
-    def secret_with(self, member: Member) -> bytes | None:
+    def secret_with(self, member: CacheMember) -> bytes | None:
         """What only this process and the member know. None if its key is not valid."""
         try:
             return self._private.exchange(X25519PublicKey.from_public_bytes(member.key))
@@ -114,12 +114,12 @@ class GroupMembership:
         members = {} if change.whole else dict(self.members)
         for key in change.left:
             members.pop(key, None)
-        members.update({one.key: Member(one.key, one.host, one.port, one.weight, one.seed) for one in change.joined})
+        members.update({one.key: CacheMember(one.key, one.host, one.port, one.weight, one.seed) for one in change.joined})
         self._digest = change.digest
         self._set(members)
         _log.info("the cache group has changed", group=self._name, members=len(members))
 
-    def _set(self, members: dict[bytes, Member]) -> None:
-        self.members, self.placement = members, Placement(members.values())
+    def _set(self, members: dict[bytes, CacheMember]) -> None:
+        self.members, self.placement = members, BlockPlacement(members.values())
         self._changed.set()
         self._changed.clear()

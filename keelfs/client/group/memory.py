@@ -17,7 +17,7 @@ from keelfs.client.blocks.memory import BlockMemory
 WORK_BYTES_MIN: Final = 1 << 20
 
 
-class Share:
+class MemoryShare:
     """At most `limit_bytes` of `memory`, or one buffer of any size.
 
     `member` is the key of the member that decides how long the buffer is needed. It gets more only while it has less than is
@@ -92,11 +92,11 @@ class GroupMemory:
 
     def __init__(self, buffer_bytes: int, *, is_owner: bool) -> None:
         self.whole = BlockMemory(buffer_bytes)
-        self.offers = Share(buffer_bytes // 8, self.whole)  # written blocks on their way to their owners
-        self.received = Share(buffer_bytes // 16, self.whole)  # blocks that this member may still be asked to relay
-        self.loading = Share(buffer_bytes // 4, self.whole)  # blocks on their way to this owner's disk
-        self.loaded = Share(buffer_bytes // 32, self.whole)  # the same, for a moment afterwards
-        self.sending = Share(buffer_bytes // 8, self.whole)  # this owner's answers
+        self.offers = MemoryShare(buffer_bytes // 8, self.whole)  # written blocks on their way to their owners
+        self.received = MemoryShare(buffer_bytes // 16, self.whole)  # blocks that this member may still be asked to relay
+        self.loading = MemoryShare(buffer_bytes // 4, self.whole)  # blocks on their way to this owner's disk
+        self.loaded = MemoryShare(buffer_bytes // 32, self.whole)  # the same, for a moment afterwards
+        self.sending = MemoryShare(buffer_bytes // 8, self.whole)  # this owner's answers
         self._shares = (self.offers, self.received, *((self.loading, self.loaded, self.sending) if is_owner else ()))
         self.limit_bytes = sum(share.limit_bytes for share in self._shares)
 

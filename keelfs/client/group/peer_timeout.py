@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.base.bounded import BoundedMap
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.group.placement import Member
+from keelfs.client.group.placement import CacheMember
 from keelfs.client.group.settings import GroupSettings
 
 _SUSPECTS_MAX: Final = 4096
@@ -29,12 +29,12 @@ _SUSPECTS_MAX: Final = 4096
 class PeerTimeout:
     """`clock` returns monotonic seconds. `blame` is told of each owner that was slower than the store."""
 
-    def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[Member], None]) -> None:
+    def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[CacheMember], None]) -> None:
         self.clock = clock
         self._settings = settings
         self._blame = blame
         # Owners that have not delivered, and the seconds lost.
-        self._suspects: BoundedMap[BlockRef, tuple[Member, float]] = BoundedMap(_SUSPECTS_MAX)
+        self._suspects: BoundedMap[BlockRef, tuple[CacheMember, float]] = BoundedMap(_SUSPECTS_MAX)
         self._fetching: dict[object, float] = {}  # when own fetches began, oldest first
         self._ahead: dict[BlockRef, float | None] = {}  # blocks that are read ahead, and since when a program needs them
         self._ahead_counts: Counter[BlockRef] = Counter()  # of their fetches
@@ -70,7 +70,7 @@ class PeerTimeout:
         if self._ahead.get(ref, 0.0) is None:
             self._ahead[ref] = self.clock()
 
-    def suspect(self, ref: BlockRef, owner: Member, lost_s: float) -> None:
+    def suspect(self, ref: BlockRef, owner: CacheMember, lost_s: float) -> None:
         """A read has waited for the owner in vain."""
         self._suspects.put(ref, (owner, lost_s))
 

@@ -18,11 +18,11 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.group import handshake, protocol
-from keelfs.client.group.channel import Channel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
+from keelfs.client.group.channel import MemberChannel, MemberFailed, MemberLate, MemberSilent, MemberUnfit
 from keelfs.client.group.membership import GroupMembership
 from keelfs.client.group.peer_timeout import PeerTimeout
-from keelfs.client.group.placement import Member
-from keelfs.client.group.protocol import Op, Request
+from keelfs.client.group.placement import CacheMember
+from keelfs.client.group.protocol import BlockRequest, MemberOp
 from keelfs.client.group.relay import Transfer
 from keelfs.client.group.settings import GroupSettings
 
@@ -35,7 +35,7 @@ _SHUNNED_S: Final = 30.0
 _IDLE_MAX: Final = 512  # connections
 _IDLE_OF_MEMBER_MAX: Final = 32
 _CONNECT_AHEAD_MAX: Final = 16  # owners
-_PING: Final = Request(Op.PING, BlockRef(0, 0, 0))
+_PING: Final = BlockRequest(MemberOp.PING, BlockRef(0, 0, 0))
 
 _log = get_logger(__name__)
 
@@ -49,7 +49,7 @@ class Peers:
         self._membership = membership
         self._settings = settings
         self._loop = asyncio.get_running_loop()
-        self._idle: dict[bytes, list[Channel]] = {}  # least recently used first
+        self._idle: dict[bytes, list[MemberChannel]] = {}  # least recently used first
         self._idle_count = 0
         self._tasks = BackgroundTasks()
         self._failures: dict[bytes, tuple[int, float]] = {}  # how many, and when the last one was
@@ -61,8 +61,8 @@ class Peers:
 
     async def ask(
         self,
-        member: Member,
-        request: Request,
+        member: CacheMember,
+        request: BlockRequest,
         into: Transfer | None = None,
         body: Sequence[Buffer] = (),
         since_s: float | None = None,
@@ -79,13 +79,13 @@ class Peers:
                 self.blame(member, error)
         lost_s = 0.0 if answer is True or since_s is None else self._loop.time() - since_s
         if lost_s > self._settings.silence_s * 3 / 4:
-            if request.op in (Op.RELAY, Op.COPY):
+            if request.op in (MemberOp.RELAY, MemberOp.COPY):
                 self.shun(member)
             else:
                 self.peer_timeout.suspect(request.ref, member, lost_s)
         return answer
 
-    async def peek(self, member: Member, request: Request) -> bool:
+    async def peek(self, member: CacheMember, request: BlockRequest) -> bool:
         """Whether the member says YES at once. A late answer is not a failure: the member may only be busy."""
         if member.key in self.avoided or member.key in self.shunned:
             return False
@@ -99,13 +99,13 @@ class Peers:
         """A `since_s` that leaves half a timeout. An owner needs the other half for the store."""
         return self._loop.time() - self._settings.silence_s / 2
 
-    def shun(self, member: Member) -> None:
+    def shun(self, member: CacheMember) -> None:
         """For a member that passes on blocks late or wrong. Its source may be at fault."""
         if member.key not in self.shunned:
             self.shunned.add(member.key)
             self._loop.call_later(_SHUNNED_S, self.shunned.discard, member.key)
 
-    def blame(self, member: Member, error: MemberFailed) -> None:
+    def blame(self, member: CacheMember, error: MemberFailed) -> None:
         """Avoid a member for a while."""
         if member.key in self.avoided:
             return
@@ -123,7 +123,7 @@ class Peers:
         self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
-        known: set[Member] = set()
+        known: set[CacheMember] = set()
         while True:
             owners = {one for one in self._membership.members.values() if one.weight and one.key != self._membership.key}
             new, known = owners - known, owners
@@ -132,7 +132,7 @@ class Peers:
             else:
                 await self._membership.changed()
 
-    async def _answers_ping(self, member: Member) -> bool:
+    async def _answers_ping(self, member: CacheMember) -> bool:
         try:
             await self._exchange(member, _PING, self._settings.silence_s)
         except MemberFailed:
@@ -144,7 +144,7 @@ class Peers:
         for key in list(self._idle):
             self._close_idle(key)
 
-    async def _await_return(self, member: Member, pause_s: float) -> None:
+    async def _await_return(self, member: CacheMember, pause_s: float) -> None:
         pings = Backoff(RetryPolicy(2 * pause_s, _PING_PAUSE_MAX_S))
         while member.key in self._membership.members:
             await asyncio.sleep(pause_s)
@@ -156,8 +156,8 @@ class Peers:
 
     async def _exchange(
         self,
-        member: Member,
-        request: Request,
+        member: CacheMember,
+        request: BlockRequest,
         silence_s: float,
         into: Transfer | None = None,
         body: Sequence[Buffer] = (),
@@ -170,7 +170,7 @@ class Peers:
             until_s, extend = since_s + self._settings.silence_s, partial(self._due_s, member, request, since_s)
         while True:
             kept = self._take_idle(member.key)
-            channel = kept or Channel.connect(member.host, member.port, self._threads, silence_s)
+            channel = kept or MemberChannel.connect(member.host, member.port, self._threads, silence_s)
             channel.silence_s, channel.until_s, channel.extend = silence_s, until_s, extend
             try:
                 if kept is None:
@@ -190,20 +190,20 @@ class Peers:
                 self._keep_idle(member.key, channel)
                 return answer
 
-    def _due_s(self, member: Member, request: Request, since_s: float) -> float:
+    def _due_s(self, member: CacheMember, request: BlockRequest, since_s: float) -> float:
         """Once a member is avoided, its other requests get no more time: each would cost the program another timeout."""
-        may_wait_longer = request.op in (Op.FETCH, Op.DIRECT, Op.RELAY) and member.key not in self.avoided
-        may_wait_longer = may_wait_longer and (request.op != Op.RELAY or member.key not in self.shunned)
+        may_wait_longer = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.RELAY) and member.key not in self.avoided
+        may_wait_longer = may_wait_longer and (request.op != MemberOp.RELAY or member.key not in self.shunned)
         return self.peer_timeout.due_s(since_s, request.ref if may_wait_longer else None)
 
-    def _take_idle(self, key: bytes) -> Channel | None:
+    def _take_idle(self, key: bytes) -> MemberChannel | None:
         idle = self._idle.get(key)
         if not idle:
             return None
         self._idle_count -= 1
         return idle.pop()
 
-    def _keep_idle(self, key: bytes, channel: Channel) -> None:
+    def _keep_idle(self, key: bytes, channel: MemberChannel) -> None:
         idle = self._idle[key] = self._idle.pop(key, [])
         if len(idle) >= _IDLE_OF_MEMBER_MAX:
             channel.close()

@@ -18,7 +18,7 @@ _SLOT_BITS: Final = 16
 _MASK: Final = (1 << 64) - 1
 
 
-class Member(NamedTuple):
+class CacheMember(NamedTuple):
     """See meta.proto's GroupMember."""
 
     key: bytes
@@ -34,14 +34,14 @@ def _mixed(number: int) -> int:
     return (number ^ number >> 32) * 0x94D049BB133111EB & _MASK
 
 
-class Placement:
+class BlockPlacement:
     """For one list of members."""
 
-    def __init__(self, members: Iterable[Member]) -> None:
+    def __init__(self, members: Iterable[CacheMember]) -> None:
         self._keepers = [member for member in members if member.weight]
-        self._ranked: dict[int, tuple[Member, ...]] = {}
+        self._ranked: dict[int, tuple[CacheMember, ...]] = {}
 
-    def ranked(self, ref: BlockRef) -> tuple[Member, ...]:
+    def ranked(self, ref: BlockRef) -> tuple[CacheMember, ...]:
         """Up to RANKS members for a block, its owner first."""
         slot = _mixed(_mixed(ref.slice) + ref.number & _MASK) >> 64 - _SLOT_BITS
         found = self._ranked.get(slot)

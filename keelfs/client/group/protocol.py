@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from keelfs.base.buffers import Buffer
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
-from keelfs.client.group.channel import Channel, MemberUnfit
+from keelfs.client.blocks.url_source import FilePosition
+from keelfs.client.group.channel import MemberChannel, MemberUnfit
 from keelfs.client.group.relay import Transfer
 from keelfs.objects import block
 from keelfs.protos.group_limits import KEY_BYTES
@@ -29,11 +29,11 @@ SMALL_BYTES: Final = 256 << 10
 _STORED_MAX: Final = block.object_bytes_max(block.SEGMENT_BYTES)  # a bound for one segment
 #: Operation, slice, block, size, inode, offset, first segment, number of segments.
 REQUEST: Final = struct.Struct("<BQIIQQHH")
-#: Kind, bytes of all DATA frames of the answer, bytes that follow: in the same message, or else as bulk data.
+#: FrameKind, bytes of all DATA frames of the answer, bytes that follow: in the same message, or else as bulk data.
 FRAME: Final = struct.Struct("<BII")
 
 
-class Op(enum.IntEnum):
+class MemberOp(enum.IntEnum):
     PING = 0
     FETCH = 1  # as its owner, get the block if necessary and send it, or name a relay
     DIRECT = 2  # the same without a relay
@@ -47,7 +47,7 @@ class Op(enum.IntEnum):
     PREFETCH = 10  # like WARM, but evict no block that is in use
 
 
-class Kind(enum.IntEnum):
+class FrameKind(enum.IntEnum):
     NO = 0
     YES = 1
     WAIT = 2  # still working
@@ -55,15 +55,15 @@ class Kind(enum.IntEnum):
     ELSEWHERE = 4  # the key of a relay follows
 
 
-NO, YES, WAIT = (FRAME.pack(kind, 0, 0) for kind in (Kind.NO, Kind.YES, Kind.WAIT))
+NO, YES, WAIT = (FRAME.pack(kind, 0, 0) for kind in (FrameKind.NO, FrameKind.YES, FrameKind.WAIT))
 
 
-class Request(NamedTuple):
+class BlockRequest(NamedTuple):
     """With `segments`, the answer holds only that many from `first` on, followed by the trailer and the hashes."""
 
     op: int
     ref: BlockRef
-    place: Place | None = None
+    place: FilePosition | None = None
     first: int = 0
     segments: int = 0
 
@@ -86,19 +86,19 @@ class Request(NamedTuple):
         return REQUEST.pack(self.op, *self.ref, *(self.place or (0, 0)), self.first, self.segments)
 
 
-def decode(raw: memoryview) -> Request:
+def decode(raw: memoryview) -> BlockRequest:
     """Raises MemberUnfit."""
     if len(raw) != REQUEST.size:
         raise MemberUnfit("it does not follow the protocol")
     op, slice_id, number, size, ino, offset, first, count = REQUEST.unpack(raw)
-    return Request(op, BlockRef(slice_id, number, size), Place(ino, offset) if ino else None, first, count)
+    return BlockRequest(op, BlockRef(slice_id, number, size), FilePosition(ino, offset) if ino else None, first, count)
 
 
 def data_frame(total: int, length: int) -> bytes:
-    return FRAME.pack(Kind.DATA, total, length)
+    return FRAME.pack(FrameKind.DATA, total, length)
 
 
-def parts_for(request: Request, get: Get) -> list[Buffer]:
+def parts_for(request: BlockRequest, get: Get) -> list[Buffer]:
     """The bytes of a holding that answer a request. Raises BlockCorrupt, and what `get` raises."""
     if not request.segments:
         return [get(0, request.answer_bytes_max)]
@@ -112,7 +112,7 @@ def getter(data: Buffer) -> Get:
     return lambda offset, length: memoryview(data)[offset:][:length]
 
 
-async def send_data(channel: Channel, parts: Sequence[Buffer]) -> None:
+async def send_data(channel: MemberChannel, parts: Sequence[Buffer]) -> None:
     """Send a whole answer."""
     total = sum(map(len, parts))
     if total <= SHORT_BYTES:
@@ -122,18 +122,18 @@ async def send_data(channel: Channel, parts: Sequence[Buffer]) -> None:
         await send_part(channel, total, part)
 
 
-async def send_part(channel: Channel, total: int, part: Buffer) -> None:
+async def send_part(channel: MemberChannel, total: int, part: Buffer) -> None:
     """Send the next bytes of an answer of `total` bytes."""
     await channel.send(data_frame(total, len(part)))
     await channel.send_bulk(part)
 
 
-async def read_answer(channel: Channel, into: Transfer | None) -> bool | bytes:
+async def read_answer(channel: MemberChannel, into: Transfer | None) -> bool | bytes:
     """Read one answer: whether it is YES or complete data, or the key of a relay."""
     likely = FRAME.size + (into.limit if into is not None and into.limit <= SHORT_BYTES else KEY_BYTES)
     while len(message := await channel.receive(FRAME.size + SHORT_BYTES, likely)) >= FRAME.size:
         (kind, total, length), rest = FRAME.unpack_from(message), message[FRAME.size :]
-        if kind == Kind.DATA and into is not None:
+        if kind == FrameKind.DATA and into is not None:
             if rest and total == length == len(rest) and into.take(rest):
                 return True
             if rest or (target := into.buffer_for(total, length)) is None:
@@ -141,11 +141,11 @@ async def read_answer(channel: Channel, into: Transfer | None) -> bool | bytes:
             await channel.receive_bulk(target, into.advance)
             if into.is_complete:
                 return True
-        elif kind == Kind.NO or (kind == Kind.YES and into is None):
+        elif kind == FrameKind.NO or (kind == FrameKind.YES and into is None):
             return bool(kind)
-        elif kind == Kind.ELSEWHERE and into is not None and not into.filled and len(rest) == KEY_BYTES:
+        elif kind == FrameKind.ELSEWHERE and into is not None and not into.filled and len(rest) == KEY_BYTES:
             return bytes(rest)
-        elif kind == Kind.WAIT:
+        elif kind == FrameKind.WAIT:
             await asyncio.sleep(0)  # thousands may have arrived at once
         else:
             break

@@ -16,7 +16,7 @@ from keelfs.objects.cipher import KEY_BYTES, Cipher
 _RECORDS_PER_KEY: Final = 1 << 16
 
 
-class Records:
+class RecordCipher:
     """Both ends make one from the same `secret` and `purpose`. No two directions or connections may share both. One thread
     uses it at a time. The methods are those of Cipher, without the number."""
 

@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from keelfs.base import buffers
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.group.memory import Share
+from keelfs.client.group.memory import MemoryShare
 
 FANOUT: Final = 4
 #: How long a member keeps blocks for those that ask a moment later.
@@ -92,7 +92,7 @@ class Wave:
 class Lingering(Generic[T]):
     """Work on blocks: what is under way, and what has just ended. The latter counts against `share`."""
 
-    def __init__(self, share: Share) -> None:
+    def __init__(self, share: MemoryShare) -> None:
         self._share = share
         self._items: dict[BlockRef, T] = {}
         self._ended: dict[BlockRef, asyncio.TimerHandle] = {}  # oldest first

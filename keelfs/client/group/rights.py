@@ -14,7 +14,7 @@ from typing import Final
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.memory import BlockRef
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import REQUESTS_MAX, URL_LIFE_S
@@ -37,7 +37,7 @@ class Rights:
         """Whether the block may be given without asking."""
         return self._is_whole or self._until_s.get(ref[:2], 0.0) > self._clock()
 
-    async def confirm(self, ref: BlockRef, place: Place | None) -> bool:
+    async def confirm(self, ref: BlockRef, place: FilePosition | None) -> bool:
         """Ask the leader. False also if it does not answer in time."""
         if place is None or not self._meta.connected:
             return False

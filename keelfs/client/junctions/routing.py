@@ -22,7 +22,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
-from keelfs.client.junctions.volumes import AttachedVolumes, Junction, TreeLog, Volume, VolumeClient, VolumeKernel
+from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction, TreeLog, VolumeClient, VolumeKernel
 from keelfs.client.operations import (
     PART_OF,
     AttrChanges,
@@ -42,7 +42,7 @@ from keelfs.core.inode.junctions import ROOT, TARGET
 from keelfs.core.snapshots.namespace import is_live
 
 #: Turns the result of a volume's call into the caller's.
-_Show = Callable[[Volume, Any], Any]
+_Show = Callable[[AttachedVolume, Any], Any]
 
 #: The part of each call, including those that only programs without a kernel make.
 _PARTS: Final = (
@@ -58,7 +58,7 @@ def _method(client: VolumeClient, name: str) -> Any:
     return getattr(getattr(client.operations, _PARTS[name]) if name in _PARTS else client.operations, name)
 
 
-def _unchanged(volume: Volume, result: Any) -> Any:
+def _unchanged(volume: AttachedVolume, result: Any) -> Any:
     return result
 
 
@@ -186,11 +186,11 @@ class Junctions:
             return self._sync_below(ino, fh, unsaved)
         return self._routed.call_on_directory("fsyncdir", _unchanged, ino, fh)
 
-    async def _sync_below(self, ino: int, fh: int, unsaved: set[Volume]) -> None:
+    async def _sync_below(self, ino: int, fh: int, unsaved: set[AttachedVolume]) -> None:
         home = (await self.volumes.reach(ino))[0]
         top = self.root if home is self.volumes.top else home.shown(home.root)
 
-        async def sync(volume: Volume) -> None:
+        async def sync(volume: AttachedVolume) -> None:
             entrances = [one.junction for one in volume.way_up() if one.junction is not None and one.junction.above is home]
             if entrances and ino in await self._routed.way_up(entrances[0].attr.ino, top):
                 client = await self.volumes.client_of(volume)
@@ -211,7 +211,7 @@ class Junctions:
 class _Direct:
     """The calls of a tree that has met no junction. Those that are not defined here are the top volume's own."""
 
-    def __init__(self, client: VolumeClient, routed: _Routed, top: Volume) -> None:
+    def __init__(self, client: VolumeClient, routed: _Routed, top: AttachedVolume) -> None:
         first = client.operations
         for name, part in _PARTS.items():
             if not hasattr(self, name):
@@ -241,7 +241,7 @@ class _Routed:
         self.volumes = tree.volumes
         self._tree = tree
         self._top = top
-        self._directories: dict[int, tuple[Volume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
+        self._directories: dict[int, tuple[AttachedVolume, VolumeClient, int]] = {}  # open ones of attached volumes, by handle
         shows: dict[str, _Show] = dict.fromkeys(("mkdir", "mknod", "symlink", "getattr", "setattr"), self._show_attr)
         shows |= {"create": self._show_created, "tmpfile": self._show_created, "by_name": self._show_page}
         calls: dict[str, Any] = {name: partial(self.call, name, shows.get(name, _unchanged)) for name in _PARTS}
@@ -257,7 +257,9 @@ class _Routed:
             return self._call_at(found, name, show, *arguments, **options)
         return self._call_later(self.volumes.reach(ino), name, show, _kept(arguments), options)
 
-    def _call_at(self, at: tuple[Volume, VolumeClient, int], name: str, show: _Show, *arguments: Any, **options: Any) -> Any:
+    def _call_at(
+        self, at: tuple[AttachedVolume, VolumeClient, int], name: str, show: _Show, *arguments: Any, **options: Any
+    ) -> Any:
         volume, client, ino = at
         if client is not self._top:  # the driver checks the top's lease
             volume.used_s = time.monotonic()
@@ -267,11 +269,16 @@ class _Routed:
         return self._awaited(volume, result, show) if hasattr(result, "__await__") else show(volume, result)
 
     async def _call_later(
-        self, at: Awaitable[tuple[Volume, VolumeClient, int]], name: str, show: _Show, arguments: list[Any], options: Any
+        self,
+        at: Awaitable[tuple[AttachedVolume, VolumeClient, int]],
+        name: str,
+        show: _Show,
+        arguments: list[Any],
+        options: Any,
     ) -> Any:
         return await result_of(self._call_at(await at, name, show, *arguments, **options))
 
-    async def _awaited(self, volume: Volume, result: Awaitable[Any], show: _Show) -> Any:
+    async def _awaited(self, volume: AttachedVolume, result: Awaitable[Any], show: _Show) -> Any:
         volume.calls += 1
         try:
             return show(volume, await result)
@@ -300,7 +307,7 @@ class _Routed:
         await self.volumes.client_of(junction.above)  # after a takeover, its root is unknown until then
         return await result_of(self._tree.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
 
-    async def looked_up(self, answer: Attr | Awaitable[Attr | None], volume: Volume | None = None) -> Attr | None:
+    async def looked_up(self, answer: Attr | Awaitable[Attr | None], volume: AttachedVolume | None = None) -> Attr | None:
         """`volume`: whose answer it is, unless `_show_entry` has seen it."""
         found = answer if isinstance(answer, Attr) else await answer
         if found is None:
@@ -389,7 +396,7 @@ class _Routed:
             return self._call_at((self.volumes.top, self._top, ino), name, show, fh, *arguments, **options)
         return self._call_later(self._inherited(ino, fh), name, show, [fh, *arguments], options)
 
-    async def _inherited(self, ino: int, fh: int) -> tuple[Volume, VolumeClient, int]:
+    async def _inherited(self, ino: int, fh: int) -> tuple[AttachedVolume, VolumeClient, int]:
         """For a directory that an earlier process has opened."""
         at = await self.volumes.reach(ino)
         if at[1] is not self._top:
@@ -406,7 +413,7 @@ class _Routed:
 
     # results
 
-    def _show_attr(self, volume: Volume, attr: Attr) -> Attr:
+    def _show_attr(self, volume: AttachedVolume, attr: Attr) -> Attr:
         if volume is self.volumes.top:
             return attr
         if attr.ino != volume.root or volume.junction is None:
@@ -415,10 +422,10 @@ class _Routed:
         volume.root_attr = shown_at(attr, volume.junction.attr)
         return volume.root_attr
 
-    def _show_created(self, volume: Volume, made: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
+    def _show_created(self, volume: AttachedVolume, made: tuple[Attr, Opened]) -> tuple[Attr, Opened]:
         return self._show_attr(volume, made[0]), made[1]
 
-    def _show_entry(self, volume: Volume, attr: Any) -> Any:
+    def _show_entry(self, volume: AttachedVolume, attr: Any) -> Any:
         """For the attributes, if any, that a name leads to. They tell of new junctions, and of detached ones."""
         if attr is None:
             return None
@@ -437,7 +444,7 @@ class _Routed:
         junction.has_stand_in = True
         return as_junction(junction.attr, permissions=0)
 
-    def show_items(self, volume: Volume, items: Sequence[DirItem]) -> Sequence[DirItem]:
+    def show_items(self, volume: AttachedVolume, items: Sequence[DirItem]) -> Sequence[DirItem]:
         if not self._tree.is_routing:
             for item in items:
                 if item.attr is not None and item.attr.inode_flags & JUNCTION:
@@ -446,7 +453,7 @@ class _Routed:
                 return items
         return [self._show_item(volume, item) for item in items]
 
-    def _show_item(self, volume: Volume, item: DirItem) -> DirItem:
+    def _show_item(self, volume: AttachedVolume, item: DirItem) -> DirItem:
         if item.attr is not None:
             attr = self._show_entry(volume, item.attr)
             if item.ino not in self.volumes.junctions:
@@ -456,7 +463,7 @@ class _Routed:
             self.volumes.homes.add(item.ino, volume)
         return item._replace(ino=volume.shown(item.ino)) if item.ino == volume.root else item
 
-    def _show_page(self, volume: Volume, page: tuple[list[DirItem], bytes | None] | None) -> Any:
+    def _show_page(self, volume: AttachedVolume, page: tuple[list[DirItem], bytes | None] | None) -> Any:
         return page and (list(self.show_items(volume, page[0])), page[1])
 
 
@@ -465,7 +472,9 @@ def _kept(arguments: Sequence[Any]) -> list[Any]:
     return [memoryview(bytes(one)) if isinstance(one, memoryview) else one for one in arguments]
 
 
-async def _after(renewal: Awaitable[None], at: tuple[Volume, VolumeClient, int]) -> tuple[Volume, VolumeClient, int]:
+async def _after(
+    renewal: Awaitable[None], at: tuple[AttachedVolume, VolumeClient, int]
+) -> tuple[AttachedVolume, VolumeClient, int]:
     at[0].calls += 1
     try:
         await renewal

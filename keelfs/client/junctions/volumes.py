@@ -66,19 +66,19 @@ class Junction:
     """`attr`: of the directory itself. `volume`: the one that it names, once that is known."""
 
     attr: Attr
-    above: Volume
-    volume: Volume | None = None
+    above: AttachedVolume
+    volume: AttachedVolume | None = None
     complaint: str = ""  # the last one that was logged
     has_stand_in: bool = False  # the kernel has got a mode without permissions, because the attached root was unknown
 
     @property
-    def bound(self) -> Volume | None:
+    def bound(self) -> AttachedVolume | None:
         """Its volume, if the client shows that here."""
         return self.volume if self.volume is not None and self.volume.junction is self else None
 
 
 @dataclass(slots=True, eq=False)
-class Volume:
+class AttachedVolume:
     name: str
     client: VolumeClient | None = None
     junction: Junction | None = None  # where it is shown
@@ -94,9 +94,9 @@ class Volume:
         """The number under which callers know one of its inodes."""
         return self.junction.attr.ino if ino == self.root and self.junction is not None else ino
 
-    def way_up(self) -> Iterator[Volume]:
+    def way_up(self) -> Iterator[AttachedVolume]:
         """This volume, and those through which it is reached."""
-        volume: Volume | None = self
+        volume: AttachedVolume | None = self
         while volume is not None:
             yield volume
             volume = None if volume.junction is None else volume.junction.above
@@ -119,16 +119,16 @@ class TreeLog:
         """The volumes that are not open, and have unsaved or lost changes of an earlier process."""
         return []
 
-    def released(self, volume: Volume, ino: int, fh: int) -> None:
+    def released(self, volume: AttachedVolume, ino: int, fh: int) -> None:
         """The kernel has closed a file of a volume that is not open."""
 
     def junction(self, ino: int, junction: Junction | None) -> None:
         """A junction is new, or shows another volume. None: it is gone."""
 
-    def move(self, ino: int, target: Volume | None) -> None:
+    def move(self, ino: int, target: AttachedVolume | None) -> None:
         """See AttachedVolumes.set_move."""
 
-    def homes(self, volume: Volume, number: int, bitmap: int) -> None:
+    def homes(self, volume: AttachedVolume, number: int, bitmap: int) -> None:
         """An inode in this bitmap of Homes is shown, perhaps not for the first time."""
 
 
@@ -136,11 +136,11 @@ class AttachedVolumes:
     """`start` opens the volume with a name, and raises ClientError or FsError."""
 
     def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
-        self.top = Volume(top.meta.url.volume, top)
+        self.top = AttachedVolume(top.meta.url.volume, top)
         self.homes = Homes(self.top, log.homes)
         self.junctions: dict[int, Junction] = {}
-        self.moves: dict[int, Volume] = {}  # see `set_move`; oldest first
-        self.open: dict[Volume, VolumeClient] = {}  # without the top
+        self.moves: dict[int, AttachedVolume] = {}  # see `set_move`; oldest first
+        self.open: dict[AttachedVolume, VolumeClient] = {}  # without the top
         self.ending: set[VolumeClient] = set()  # closed, but still storing their data
         self.kernel: KernelCache | None = None
         self.has_lost = False  # written data of an attached volume
@@ -173,7 +173,7 @@ class AttachedVolumes:
             self.junctions[ino] = junction
         self.log.junction(ino, junction)
 
-    def set_move(self, ino: int, target: Volume | None) -> None:
+    def set_move(self, ino: int, target: AttachedVolume | None) -> None:
         """A program is about to copy a file or a tree to another volume, and then to remove it. None: it has."""
         self.moves.pop(ino, None)
         if target is not None:
@@ -182,16 +182,16 @@ class AttachedVolumes:
         if len(self.moves) > MOVES_MAX:
             self.set_move(next(iter(self.moves)), None)
 
-    def unsaved(self) -> set[Volume]:
+    def unsaved(self) -> set[AttachedVolume]:
         """The volumes with changes that are not durable, or with a loss that no fsync of their root has reported."""
         clients = zip((self.top, *self.open), self.clients(), strict=True)
         found = {volume for volume, one in clients if one.meta.router is not None and not one.meta.router.is_settled()}
         return found.union(map(self.named, self.log.unsaved()))
 
-    def named(self, name: str) -> Volume:
-        return self._by_name.setdefault(name, Volume(name))
+    def named(self, name: str) -> AttachedVolume:
+        return self._by_name.setdefault(name, AttachedVolume(name))
 
-    def find(self, ino: int) -> tuple[Volume, VolumeClient, int] | None:
+    def find(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int] | None:
         """The volume of an inode, its client, and the inode's number there. None: call `reach`."""
         junction = self.junctions.get(ino)
         if junction is None:
@@ -202,7 +202,7 @@ class AttachedVolumes:
             return None
         return volume, volume.client, volume.root
 
-    async def reach(self, ino: int) -> tuple[Volume, VolumeClient, int]:
+    async def reach(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int]:
         """The same, for an inode whose volume may be unknown or closed. Raises FsError."""
         while (found := self.find(ino)) is None:
             junction = self.junctions.get(ino)
@@ -246,7 +246,7 @@ class AttachedVolumes:
             for changed in filter(None, (other, junction)):
                 self.log.junction(changed.attr.ino, self.junctions.get(changed.attr.ino))
 
-    async def _is_shown(self, volume: Volume) -> bool:
+    async def _is_shown(self, volume: AttachedVolume) -> bool:
         """Whether all junctions on the way to a volume still exist."""
         for one in list(volume.way_up()):
             at = one.junction
@@ -256,7 +256,7 @@ class AttachedVolumes:
 
     # sessions
 
-    async def client_of(self, volume: Volume) -> VolumeClient:
+    async def client_of(self, volume: AttachedVolume) -> VolumeClient:
         """Opens the volume if necessary. Raises FsError."""
         if volume in self.open and self.open[volume].has_ended:  # it was destroyed, and may have been created anew
             self._close(volume)
@@ -272,7 +272,7 @@ class AttachedVolumes:
             volume.calls -= 1
             volume.used_s = time.monotonic()
 
-    async def _open(self, volume: Volume) -> FsError | None:
+    async def _open(self, volume: AttachedVolume) -> FsError | None:
         if volume.closing is not None:
             await asyncio.wait([volume.closing])
         try:
@@ -291,7 +291,7 @@ class AttachedVolumes:
             self._watching.start(self._watch())
         return None
 
-    def _idle(self) -> list[Volume]:
+    def _idle(self) -> list[AttachedVolume]:
         """Those that can be closed, least recently used first. One that is cut off may still have changes to send."""
         found = [
             volume
@@ -312,11 +312,11 @@ class AttachedVolumes:
             await asyncio.sleep(_LOOK_S)
             self._close_idle()
 
-    def _close(self, volume: Volume) -> None:
+    def _close(self, volume: AttachedVolume) -> None:
         self.ending.add(client := self.open.pop(volume))
         volume.client, volume.closing = None, asyncio.create_task(self._end(volume, client))
 
-    async def _end(self, volume: Volume, client: VolumeClient) -> None:
+    async def _end(self, volume: AttachedVolume, client: VolumeClient) -> None:
         assert client.close is not None
         client.files.cache.forget_all()  # without a session, nothing would invalidate what the kernel has cached
         try:
@@ -329,7 +329,7 @@ class AttachedVolumes:
             self.allow_caching(volume, allowed=True)
             volume.closing = None
 
-    def allow_caching(self, volume: Volume, *, allowed: bool) -> None:
+    def allow_caching(self, volume: AttachedVolume, *, allowed: bool) -> None:
         """The kernel has one setting for all volumes."""
         if self.kernel is not None and volume.may_cache != allowed:
             volume.may_cache = allowed
@@ -373,7 +373,7 @@ def _errno_of(error: ClientError) -> int:
 class VolumeKernel:
     """The KernelCache of one volume."""
 
-    def __init__(self, volumes: AttachedVolumes, kernel: KernelCache, volume: Volume) -> None:
+    def __init__(self, volumes: AttachedVolumes, kernel: KernelCache, volume: AttachedVolume) -> None:
         self._volumes, self._kernel, self._volume = volumes, kernel, volume
 
     def invalidate_inode(self, ino: int, *, data: bool, old_size: int = 0) -> None:

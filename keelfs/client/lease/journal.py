@@ -32,7 +32,7 @@ from keelfs.client.lease.batch import Batch
 from keelfs.client.lease.batcher import Batcher
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import FilePack, Packer
-from keelfs.client.lease.replay import Made, Replay
+from keelfs.client.lease.replay import JournalReplay, Made
 from keelfs.client.session.session import OF_LOCKS
 from keelfs.core import footprint
 from keelfs.protos import meta_pb2 as pb
@@ -82,7 +82,7 @@ class Journal:
         self._following: dict[_Answer, _Queued] = {}  # other changes that were sent after them
         self._failed: list[_Queued] = []
         self._is_stopped = False  # from a failure until the replay has emptied the queue
-        self._replay: Replay | None = None
+        self._replay: JournalReplay | None = None
         self._replaying: asyncio.Task[None] | None = None
         self._pack_ready = asyncio.Event()
         self._ended: tuple[int, FsError | None] = (0, None)  # the changes up to this one belong to a session that is over
@@ -328,7 +328,7 @@ class Journal:
     async def _run_replay(self, aside_files: SetAsideFiles) -> None:
         """Changes count as answered only at the end, so fsync and `keelfs umount` wait for the copies."""
         done: list[_Queued] = []
-        replay = self._replay = Replay(aside_files, lambda request: self._send_again(request, done[-1].version))
+        replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, done[-1].version))
         while self._queue:
             change = self._queue[0]
             while change.pack is not None and not change.pack.ready:
@@ -447,7 +447,7 @@ class Journal:
             future.set_exception(FsError(errno.EIO, f"changes were set aside or lost; see the log: {self._why_lost}"))
 
 
-async def _survive(step: Awaitable[None], replay: Replay) -> None:
+async def _survive(step: Awaitable[None], replay: JournalReplay) -> None:
     """A bug in one step must not block the mount, nor cost the other files."""
     try:
         await step

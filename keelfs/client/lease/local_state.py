@@ -25,7 +25,7 @@ from keelfs.core.context import Context
 from keelfs.core.entry import Op, Result
 from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
-from keelfs.core.model import LEASED_LEVELS, Inode, Settings
+from keelfs.core.model import LEASED_LEVELS, Inode, StateSettings
 from keelfs.core.operations import OPERATIONS, function
 from keelfs.core.ops import rename
 from keelfs.core.space.accounting import UsageAccounting
@@ -74,11 +74,11 @@ class _Unlimited(UsageAccounting):
 
     removals = _NoBudgets()
 
-    def __init__(self, settings: Settings, above: Callable[[int], list[int]]) -> None:
+    def __init__(self, settings: StateSettings, above: Callable[[int], list[int]]) -> None:
         self._settings = settings
         self._above = above
 
-    def settings(self, volume: int) -> Settings:
+    def settings(self, volume: int) -> StateSettings:
         return self._settings
 
     def above(self, directory: int) -> list[int]:
@@ -136,7 +136,7 @@ class LocalState:
         self.contents_max = CONTENTS_MAX
         self._new_files = NewFiles(self.store)
         self._volume = self._inline_bytes = 0
-        self._accounting = _Unlimited(Settings(0, 0, 0), _alone)
+        self._accounting = _Unlimited(StateSettings(0, 0, 0), _alone)
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
 
@@ -182,7 +182,7 @@ class LocalState:
     def load(self, lease: pb.Lease, inline_bytes: int, *, acl: bool) -> None:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
         self._load_records(lease.ino, dict(zip(lease.keys, lease.values, strict=True)))
-        settings = Settings(0, 0, inline_bytes, acl)
+        settings = StateSettings(0, 0, inline_bytes, acl)
         self._volume, self._inline_bytes = self.inode(lease.ino).volume, inline_bytes
         self._new_files = NewFiles(self.store)  # the settings may have changed
         self._accounting = _Unlimited(settings, _alone)

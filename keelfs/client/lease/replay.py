@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
-from keelfs.client.data.draft import Draft, Piece
+from keelfs.client.data.draft import Draft, DraftPiece
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.files.set_aside import Name, SetAsideFiles, name_aside, unknown_name
 from keelfs.core import footprint
@@ -60,7 +60,7 @@ class _Copy(NamedTuple):
     file: OpenFile | None
 
 
-class Replay:
+class JournalReplay:
     """`send` has a change applied, or raises FsError. `affected`: the inodes whose changes are not all in place."""
 
     def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
@@ -248,7 +248,7 @@ class Replay:
             draft = await self._copy(attr, error, 0)
             if kind == "symlink":  # the copy is a file with its target
                 draft.size = len(target := message.target)
-                draft.put(0, draft.size, [Piece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
+                draft.put(0, draft.size, [DraftPiece(0, draft.size, 0, lambda off, length: _part(target, off, length))])
         elif kind == "rename" and await self._leads_to((message.parent, message.name), ino):
             self._real[ino] = (message.parent, message.name)
             await self._note_unmoved(request)

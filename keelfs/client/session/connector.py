@@ -25,7 +25,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.session.attachment import Attachment
-from keelfs.client.session.dialer import Dialer, Found, NotFound
+from keelfs.client.session.dialer import AttachedStream, Dialer, NotFound
 from keelfs.client.session.events import DENIED, DORMANT, EXPIRED, LOST, RECONNECTED, SessionEvents
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded
 from keelfs.client.session.placement import AUTO, LEADER
@@ -207,7 +207,7 @@ class Connector:
             _log.warning("the connection to the metadata service is lost", url=str(self._url), why=str(ended))
         self._events.reset.emit(LOST)
 
-    async def _fail_over(self, found: Found, last: ClientStream) -> ClientStream:
+    async def _fail_over(self, found: AttachedStream, last: ClientStream) -> ClientStream:
         """Continue with another node, which leads while the one in use does not answer."""
         await last.close()
         _log.warning("the metadata server does not answer, another one leads", url=str(self._url), leader=str(found.address))
@@ -216,7 +216,7 @@ class Connector:
             return await self._redial(StreamEnded(StreamEnd.LOST, "another node leads", hint=found.address), found.stream)
         return await self._continue_with(found, self._session.id)
 
-    async def _search_first(self) -> Found:
+    async def _search_first(self) -> AttachedStream:
         """Unlike a later search, this one has a user waiting for it, so it ends at anything that will not pass by itself."""
         started_s = self._clock.time()
         while True:
@@ -258,7 +258,7 @@ class Connector:
         else:
             self._complain(failed)
 
-    async def _continue_with(self, found: Found, session: int) -> ClientStream:
+    async def _continue_with(self, found: AttachedStream, session: int) -> ClientStream:
         """Resume the session, or replace it with a new one. Raises ClientError if neither is possible."""
         if session and found.attached.session != session:
             self._expire("the server no longer knows it")
@@ -269,7 +269,7 @@ class Connector:
             raise
         return found.stream
 
-    def _reattach(self, found: Found) -> None:
+    def _reattach(self, found: AttachedStream) -> None:
         old, new = self._attachment, Attachment.parse(found.attached)
         # A new cluster reuses the numbers of volumes. A process that resumes another's session has no settings to compare.
         is_same = new.volume_id == old.volume_id and (new.settings.uuid == old.settings.uuid or not old.settings.store_url)
@@ -290,7 +290,7 @@ class Connector:
         _log.info("the metadata service is back", url=str(self._url), session=self._session.id)
         self._events.reset.emit(RECONNECTED)
 
-    def _adopt(self, found: Found, attachment: Attachment) -> None:
+    def _adopt(self, found: AttachedStream, attachment: Attachment) -> None:
         self._attachment = attachment
         self._receiver.begin_lease(found)
         self._sender.follow(attachment)

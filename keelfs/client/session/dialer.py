@@ -31,10 +31,10 @@ from keelfs.base.log import get_logger
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream, round_trip_s
 from keelfs.client.session.node_note import Whereabouts
 from keelfs.client.session.placement import LEADER, Placement
-from keelfs.client.session.redial import LEARNED_MAX, Endpoints, Round
+from keelfs.client.session.redial import LEARNED_MAX, DialRound, Endpoints
 from keelfs.client.session.standby import Standby
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream
 from keelfs.protos import meta_pb2 as pb
@@ -48,7 +48,7 @@ _NO_SESSION: Final = 2**63 - 1  # no session ever has this number. A proxy takes
 _NO_SESSION_AT_LEADER: Final = 2**61  # nor this one, about which a proxy has to ask the leader
 
 
-class Found(NamedTuple):
+class AttachedStream(NamedTuple):
     """An attached stream and the server's first answer."""
 
     stream: ClientStream
@@ -102,7 +102,7 @@ class Dialer:
         self,
         named: Sequence[Address],
         attach_message: Callable[[], pb.Attach],
-        access: Access,
+        access: ConnectionSecurity,
         timeouts: Timeouts,
         placement: Placement,
     ) -> None:
@@ -164,7 +164,7 @@ class Dialer:
 
     async def search(
         self, *, first: Address | None = None, others_only: bool = False, last: ClientStream | None = None
-    ) -> Found:
+    ) -> AttachedStream:
         """Try every node, starting with `first`. `others_only`: look for another leader than the node in use. `last`: the
         stream that has ended, if `first` is its node. Raises NotFound."""
         is_first = not self.placement.session
@@ -182,7 +182,7 @@ class Dialer:
                 _log.warning("the preferred node is unknown, so another one serves; prefer one of these addresses", nodes=nodes)
         return found
 
-    async def _search_noted(self, failed: NotFound) -> Found:
+    async def _search_noted(self, failed: NotFound) -> AttachedStream:
         """Try those addresses in the note that have not just failed. Raises NotFound."""
         if (note := self.access.note) is None or not (self._own_note or self._cluster):
             raise failed
@@ -225,7 +225,7 @@ class Dialer:
         assert self._current is not None
         return placement.better(self._current, is_proxied=self.is_proxied)
 
-    async def _settle(self, found: Found) -> Found:
+    async def _settle(self, found: AttachedStream) -> AttachedStream:
         """Resume the new session at a better node. The first attach must not be repeated: if it arrived late at a new
         leader, it would open a second session."""
         attach = pb.Attach()
@@ -248,7 +248,7 @@ class Dialer:
             raise
         return found
 
-    def _use(self, found: Found) -> None:
+    def _use(self, found: AttachedStream) -> None:
         attached, placement = found.attached, self.placement
         self._current, self._lost, self.is_proxied = found.address, None, attached.proxied
         self._ttl_s, self._current_search = attached.ttl_ms / 1000, found.attach.search
@@ -260,7 +260,7 @@ class Dialer:
 
     async def _search(
         self, first: Address | None, others_only: bool, last: ClientStream | None, noted: Whereabouts | None = None
-    ) -> Found:
+    ) -> AttachedStream:
         attach, avoid = self._attach(), self._current if others_only else None
         if others_only:  # another address may lead to the leader in use, which then refuses this number
             attach.any_node, attach.search = False, self._current_search
@@ -271,8 +271,8 @@ class Dialer:
         base_s = self._timeouts.proxy_s if attach.any_node and ranked else self._timeouts.stagger_s
         if noted is not None:
             attach.cluster, order = noted.cluster, self._usable(noted.nodes)
-        turn = Round([first, *order] if first is not None and first != avoid else order)
-        attempts: dict[asyncio.Task[Found], Address] = {}
+        turn = DialRound([first, *order] if first is not None and first != avoid else order)
+        attempts: dict[asyncio.Task[AttachedStream], Address] = {}
         failures: list[tuple[Address, StreamEnded]] = []
         try:
             while turn or attempts:
@@ -319,20 +319,22 @@ class Dialer:
             attach.token = self.access.token.current()
         return attach
 
-    async def _attempt(self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None) -> Found:
+    async def _attempt(
+        self, address: Address, attach: pb.Attach, timeout_s: float, last: ClientStream | None
+    ) -> AttachedStream:
         if last is None and attach.any_node:
             last = self.standby.take(address)
         stream, attached, asked_s = await open_stream(address, attach, timeout_s, self.access, last)
-        return Found(stream, attach, attached, address, asked_s)
+        return AttachedStream(stream, attach, attached, address, asked_s)
 
     async def _outcome(
         self,
-        attempts: dict[asyncio.Task[Found], Address],
-        turn: Round,
+        attempts: dict[asyncio.Task[AttachedStream], Address],
+        turn: DialRound,
         failures: list[tuple[Address, StreamEnded]],
         avoid: Address | None,
         stagger_s: float,
-    ) -> Found | None:
+    ) -> AttachedStream | None:
         """Wait for an attempt to end, or until the next may begin. Records failures; returns the first that has attached."""
         done, _ = await asyncio.wait(attempts, timeout=stagger_s if turn else None, return_when=asyncio.FIRST_COMPLETED)
         for task in done:
@@ -364,7 +366,7 @@ class Dialer:
             return StreamEnded(ended.end, f"{ended}, but its own Raft group does not answer; start that, or unmount")
         return ended
 
-    async def _abandon(self, attempts: dict[asyncio.Task[Found], Address]) -> None:
+    async def _abandon(self, attempts: dict[asyncio.Task[AttachedStream], Address]) -> None:
         """Cancel the remaining attempts. If the service has begun a session for one of them, that session simply expires."""
         if not attempts:
             return

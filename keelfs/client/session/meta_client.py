@@ -36,7 +36,7 @@ from keelfs.client.session.sender import RequestSender
 from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.session.visibility import Visibility
 from keelfs.client.volume_url import Address, VolumeUrl
 from keelfs.objects.volume_settings import VolumeSettings
@@ -82,7 +82,7 @@ class LeaseRouter(Protocol):
 class ConnectOptions(TypedDict):
     """What the sessions of one client have in common."""
 
-    access: Access
+    access: ConnectionSecurity
     options: pb.Attach
     router: Callable[[MetaClient], LeaseRouter] | None
     node: str
@@ -101,7 +101,7 @@ class MetaClient:
         name: str,
         session: Session,
         *,
-        access: Access | None = None,
+        access: ConnectionSecurity | None = None,
         options: pb.Attach | None = None,
         router: Callable[[MetaClient], LeaseRouter] | None = None,
         node: str = LEADER,
@@ -113,7 +113,7 @@ class MetaClient:
         """`options`: fields to set in every Attach, such as `consistency`. `router`: with one, the client takes exclusive
         leases. `node`: see Placement.wish. `intercept` sees each change first; if it returns an answer, the change is not
         made."""
-        access, timeouts, clock = access or Access(), timeouts or Timeouts(), clock or LoopClock()
+        access, timeouts, clock = access or ConnectionSecurity(), timeouts or Timeouts(), clock or LoopClock()
         self.url = url
         self.attachment = Attachment()
         self.events = events = SessionEvents()
@@ -150,7 +150,7 @@ class MetaClient:
         url: VolumeUrl,
         name: str,
         *,
-        access: Access | None = None,
+        access: ConnectionSecurity | None = None,
         options: pb.Attach | None = None,
         router: Callable[[MetaClient], LeaseRouter] | None = None,
         node: str = LEADER,

@@ -16,7 +16,7 @@ from google.protobuf.message import DecodeError
 from keelfs.base.errors import ClientError
 from keelfs.client.session.cache_lease import lease_time
 from keelfs.client.session.redial import LEARNED_MAX
-from keelfs.client.session.tls import TLS_ADVICE, Access
+from keelfs.client.session.tls import TLS_ADVICE, ConnectionSecurity
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.protocol.client_stream import ClientStream, Disconnected, NotANode
 from keelfs.protos import meta_pb2 as pb
@@ -103,7 +103,7 @@ class StreamEnded(ClientError):
 
 
 async def open_stream(
-    address: Address, attach: pb.Attach, timeout_s: float, access: Access, last: ClientStream | None = None
+    address: Address, attach: pb.Attach, timeout_s: float, access: ConnectionSecurity, last: ClientStream | None = None
 ) -> tuple[ClientStream, pb.Attached, float]:
     """Connect to a node and attach. Also returns the `lease_time` at which the attach was sent. Raises StreamEnded.
     `last`: an earlier stream to this node, whose connection is used if it stays."""

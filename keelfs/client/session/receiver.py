@@ -21,7 +21,7 @@ from keelfs.base.clock import Alarm, Clock
 from keelfs.base.log import get_logger
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
-from keelfs.client.session.dialer import Dialer, Found, NotFound
+from keelfs.client.session.dialer import AttachedStream, Dialer, NotFound
 from keelfs.client.session.events import LOST, SessionEvents
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, explained
 from keelfs.client.session.redial import TICK_S, Doubt, Pulse
@@ -55,7 +55,7 @@ class FrameReceiver:
         self._events = events
         self._loop = asyncio.get_running_loop()
         self._stream: ClientStream | None = None
-        self._outcome: asyncio.Future[StreamEnded | Found] | None = None
+        self._outcome: asyncio.Future[StreamEnded | AttachedStream] | None = None
         self._pulse = Pulse()
         self._acknowledger = Acknowledger(sender.write, events)
         self._probe: asyncio.Task[None] | None = None
@@ -65,7 +65,7 @@ class FrameReceiver:
         self._held: list[pb.ServerFrame] = []  # the first one has answers that arrived after a resting lease was over
         self._renewal = asyncio.Event()  # one was granted, or the stream has ended; never stays set
 
-    def begin_lease(self, found: Found) -> None:
+    def begin_lease(self, found: AttachedStream) -> None:
         """Begin the lease of a stream that has just attached."""
         self.lease = CacheLease(found.asked_s) if found.attached.renews else CacheLease()
         self._rest_s = min(_REST_S, found.attached.ttl_ms / 1000 / _RESTS_PER_TTL)
@@ -75,7 +75,7 @@ class FrameReceiver:
         """The caller is about to reset the caches, and nothing fills them until the next stream."""
         self.lease = CacheLease()
 
-    async def serve(self, stream: ClientStream) -> StreamEnded | Found:
+    async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
         """Send and receive until the stream ends, or another node is found to lead. Returns which. The caller closes the
         stream."""
         self._stream = stream
@@ -102,7 +102,7 @@ class FrameReceiver:
                 probe.cancel()
                 await asyncio.wait([probe])
 
-    def stop(self, outcome: StreamEnded | Found) -> bool:
+    def stop(self, outcome: StreamEnded | AttachedStream) -> bool:
         """Make `serve` return this. False: it has an outcome already."""
         if self._outcome is None or self._outcome.done():
             return False

@@ -63,7 +63,7 @@ class Endpoints:
             self._order.append(address)
 
 
-class Round:
+class DialRound:
     """One search through the cluster: every address once. One named as the leader comes next, and may get a second try."""
 
     def __init__(self, addresses: Iterable[Address]) -> None:

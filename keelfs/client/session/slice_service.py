@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.objects.slices import ZEROS, ChunkMap, Extent, NewSlice
+from keelfs.objects.slices import ZEROS, ChunkMap, SliceExtent, SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import is_checkable
 
@@ -63,7 +63,7 @@ class MetaSliceService:
     async def commit(
         self,
         ino: int,
-        slices: Sequence[NewSlice],
+        slices: Sequence[SliceToCommit],
         mtime_ns: int,
         kill_priv: bool,
         *,
@@ -96,12 +96,12 @@ class MetaSliceService:
 
     def commit_here(
         self, ino: int, data: bytes, mtime_ns: int, kill_priv: bool, spills: bool, dated: bool
-    ) -> tuple[Attr, list[NewSlice]] | None:
+    ) -> tuple[Attr, list[SliceToCommit]] | None:
         """Commit the first bytes of a file inline, if a lease allows that without waiting. None: nothing has changed."""
         number = self._client.slice_ids.take()
         if number is None:
             return None
-        slices = [NewSlice(0, 0, number, len(data), 0, len(data), data, b"")]
+        slices = [SliceToCommit(0, 0, number, len(data), 0, len(data), data, b"")]
         request = _commit(ino, slices, mtime_ns, kill_priv, False, spills, dated)
         change, reservation = request.commit_slices, self._reservation
         if reservation is not None and reservation.limited:
@@ -115,7 +115,7 @@ class MetaSliceService:
         return None
 
     def _send(
-        self, ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
+        self, ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
     ) -> Awaitable[pb.Response]:
         """Send a part. It is queued before this returns, so that parts keep their order."""
         request = _commit(ino, part, mtime_ns, kill_priv, append, spills, dated)
@@ -160,7 +160,9 @@ class MetaSliceService:
         wanted = pb.ReadDigests(ino=ino, chunk=chunk, slice=slice_id)
         return dict((await self._client.read(pb.Request(read_digests=wanted))).digests)
 
-    async def repack(self, slice_id: int, digests: bytes, sources: Sequence[Extent], chunks: Sequence[tuple[int, int]]) -> int:
+    async def repack(
+        self, slice_id: int, digests: bytes, sources: Sequence[SliceExtent], chunks: Sequence[tuple[int, int]]
+    ) -> int:
         """Point `chunks` (inode, index) at a new, durable slice that holds the bytes of `sources` one after the other; see
         meta.proto's Repack. Returns how many chunks changed. Refusal with ENOENT: none."""
         op = pb.Repack(slice=slice_id, digests=digests, inodes=[ino for ino, _ in chunks], chunks=[at for _, at in chunks])
@@ -199,7 +201,7 @@ class MetaSliceService:
 
 
 def _commit(
-    ino: int, part: Sequence[NewSlice], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
+    ino: int, part: Sequence[SliceToCommit], mtime_ns: int, kill_priv: bool, append: bool, spills: bool, dated: bool
 ) -> pb.Request:
     request = pb.Request()
     change = request.commit_slices  # filled in place: each nested constructor would copy the data again
@@ -227,7 +229,7 @@ async def _covered(
 
 def first_map(response: pb.Response) -> ChunkMap:
     """Like `chunk_maps`, for a response about chunk 0 alone."""
-    extents = [Extent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in response.extents]
+    extents = [SliceExtent(one.pos, one.len, one.slice, one.off, one.size, one.inline) for one in response.extents]
     inline = response.inline_data
     return ChunkMap(tuple(extents), {one.slice: one.data for one in inline} if inline else {})
 
@@ -235,19 +237,19 @@ def first_map(response: pb.Response) -> ChunkMap:
 def chunk_maps(response: pb.Response) -> dict[int, ChunkMap]:
     """Extents and inline data from a response to ReadSlices or Open, by chunk."""
     inline = {one.slice: one.data for one in response.inline_data}
-    extents: dict[int, list[Extent]] = {}
+    extents: dict[int, list[SliceExtent]] = {}
     contents: dict[int, dict[int, bytes]] = {}
     for one in response.extents:
         chunk, slice_id = one.chunk, one.slice
-        extents.setdefault(chunk, []).append(Extent(one.pos, one.len, slice_id, one.off, one.size, one.inline))
+        extents.setdefault(chunk, []).append(SliceExtent(one.pos, one.len, slice_id, one.off, one.size, one.inline))
         if one.inline and slice_id in inline:
             contents.setdefault(chunk, {})[slice_id] = inline[slice_id]
     return {chunk: ChunkMap(tuple(found), contents.get(chunk, {})) for chunk, found in extents.items()}
 
 
-def _parts(slices: Sequence[NewSlice]) -> Iterator[list[NewSlice]]:
+def _parts(slices: Sequence[SliceToCommit]) -> Iterator[list[SliceToCommit]]:
     """Divide slices into parts within the limits, at least one. Neighbours that share a slice stay together."""
-    part: list[NewSlice] = []
+    part: list[SliceToCommit] = []
     size = 0
     for _, group in groupby(slices, key=attrgetter("slice")):
         together = list(group)

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import Address
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
@@ -26,7 +26,7 @@ class _Held(NamedTuple):
 class Standby:
     """Holds at most one connection. Call `close` at the end."""
 
-    def __init__(self, access: Access) -> None:
+    def __init__(self, access: ConnectionSecurity) -> None:
         self._access = access
         self._held: _Held | None = None
 

@@ -113,7 +113,7 @@ class TlsContext:
 
 
 @dataclass(frozen=True, slots=True)
-class Access:
+class ConnectionSecurity:
     """How a client may connect to nodes."""
 
     tls: TlsContext | None = None

@@ -3,7 +3,7 @@
 A client sends one line of JSON, with a Filter (operation_log.py) as a list:
 
     {"ask": "report"}                                   a serialized MountReport, up to the end of the connection
-    {"ask": "recent", "seconds": 10, "filter": [...]}   lines of JSON, each a Batch as a list
+    {"ask": "recent", "seconds": 10, "filter": [...]}   lines of JSON, each an OperationBatch as a list
     {"ask": "follow", "filter": [...]}                  the same, until the client leaves
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from keelfs.base.local_socket import listening
 from keelfs.base.log import get_logger
-from keelfs.client.statistics.operation_log import Batch, Filter, OperationLog
+from keelfs.client.statistics.operation_log import Filter, OperationBatch, OperationLog
 from keelfs.client.statistics.reports import Statistics
 
 CLIENTS_MAX: Final = 16
@@ -52,12 +52,12 @@ async def _answer(statistics: Statistics, question: Any, reader: asyncio.StreamR
     wanted = Filter(*question["filter"])
     wanted = wanted._replace(from_s=max(0.0, float(wanted.from_s)))  # the driver compares with it
 
-    async def send(batch: Batch) -> None:
+    async def send(batch: OperationBatch) -> None:
         if writer.is_closing():
             raise ConnectionResetError
         writer.write(json.dumps(batch, separators=(",", ":")).encode() + b"\n")
 
-    async def send_and_wait(batch: Batch) -> None:
+    async def send_and_wait(batch: OperationBatch) -> None:
         await send(batch)
         await writer.drain()
 

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from keelfs.base.chance import CHANCE
 from keelfs.client.attr import Attr
-from keelfs.client.statistics.processes import Process, Processes
+from keelfs.client.statistics.processes import Process, ProcessCache
 from keelfs.objects.durations import Waits, messages
 from keelfs.protos import report_pb2
 from keelfs.protos.latency import MOUNT_OPERATIONS, Durations
@@ -33,7 +33,7 @@ SLOW_S: Final = 0.005
 SAMPLES_MAX: Final = 20_000  # about 7 MB
 _GAP_MAX: Final = 256
 _KERNEL_ROOT: Final = 1  # the number by which the kernel's requests name the mount's root
-#: `Sample.errno` of a request that has no answer yet.
+#: `RequestSample.errno` of a request that has no answer yet.
 WAITING: Final = -1
 
 #: The requests of each group in MOUNT_OPERATIONS, besides the one with the group's name.
@@ -57,7 +57,7 @@ _CACHED: Final = ("lookup", "getattr")
 
 
 @dataclass(slots=True)
-class Totals:
+class MountTotals:
     """As in MountReport."""
 
     read_bytes: int = 0
@@ -66,7 +66,7 @@ class Totals:
 
 
 @dataclass(slots=True, eq=False)
-class Lane:
+class MeterLane:
     """The requests of one name that had to wait, or those that did not."""
 
     name: str
@@ -77,24 +77,24 @@ class Lane:
     gap: int = 1  # the countdown when the lane was last settled
     count: int = 0  # until then
     counts_before: tuple[int, int] = (0, 0)  # at the start of the previous period, and of this one
-    last: Sample | None = None
+    last: RequestSample | None = None
 
 
 class Lanes(NamedTuple):
-    at_once: Lane
-    waiting: Lane
+    at_once: MeterLane
+    waiting: MeterLane
 
 
-#: Lane, start, inode, request, uid (None if unknown), thread. These attributes of the request are used if it has them: `name`,
-#: `newdir`, `newname`, `size`. A plain tuple, because every request that waits needs one.
-Call: TypeAlias = tuple[Lane, float, int, Any, int | None, int]
+#: MeterLane, start, inode, request, uid (None if unknown), thread. These attributes of the request are used if it has them:
+#: `name`, `newdir`, `newname`, `size`. A plain tuple, because every request that waits needs one.
+Call: TypeAlias = tuple[MeterLane, float, int, Any, int | None, int]
 
 
 @dataclass(slots=True, eq=False)
-class Sample:
+class RequestSample:
     """One request, which stands for `weight` requests. Times are monotonic."""
 
-    lane: Lane
+    lane: MeterLane
     began_s: float
     duration_s: float
     store_s: float  # the part in which a transfer that it may have needed was under way
@@ -113,18 +113,18 @@ class RequestMeter:
     """`samples`: the recent ones, in the order of their ends. `root`: the mount's top inode. For the event loop only."""
 
     def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = CHANCE.random) -> None:
-        self.totals = Totals()
-        self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)
+        self.totals = MountTotals()
+        self.samples: deque[RequestSample] = deque(maxlen=SAMPLES_MAX)
         self.record_from_s = SLOW_S
         self._root = root
         self._chance = chance
-        self._processes = Processes()
-        self._taps: dict[Callable[[Sample], None], float] = {}
+        self._processes = ProcessCache()
+        self._taps: dict[Callable[[RequestSample], None], float] = {}
         self._waiting: dict[object, tuple[Call, float]] = {}  # oldest first, each with the store's busy time at its start
         self._latencies = {group: Durations() for group in MOUNT_OPERATIONS}
         stores = {"read": fetches} | dict.fromkeys(_STORING, uploads)
         self.lanes = {
-            name: Lanes(*(Lane(name, waits, self._latencies[group], stores.get(name)) for waits in (False, True)))
+            name: Lanes(*(MeterLane(name, waits, self._latencies[group], stores.get(name)) for waits in (False, True)))
             for name, group in GROUPS.items()
         }
 
@@ -164,12 +164,12 @@ class RequestMeter:
             lane.last = sample
             lane.countdown = lane.gap = 1 + int(self._chance() * min((lane.count - lane.counts_before[0]) >> 2, _GAP_MAX))
 
-    def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> Sample:
+    def _sample(self, call: Call, now_s: float, value: object, code: int, store_s: float) -> RequestSample:
         lane, began_s, ino, request, uid, thread = call
         kind = lane.name
         name = b"" if kind.endswith("xattr") else getattr(request, "name", b"")
         attr = value[0] if kind == "create" and isinstance(value, tuple) else value
-        return Sample(
+        return RequestSample(
             lane,
             began_s,
             now_s - began_s,
@@ -186,16 +186,16 @@ class RequestMeter:
 
     # --- for readers
 
-    def tap(self, take: Callable[[Sample], None], from_s: float) -> None:
+    def tap(self, take: Callable[[RequestSample], None], from_s: float) -> None:
         """Give `take` every request that lasts at least so long, until `untap`. Below SLOW_S that has a cost."""
         self._taps[take] = from_s
         self.record_from_s = min(self.record_from_s, from_s)
 
-    def untap(self, take: Callable[[Sample], None]) -> None:
+    def untap(self, take: Callable[[RequestSample], None]) -> None:
         del self._taps[take]
         self.record_from_s = min([SLOW_S, *self._taps.values()])
 
-    def waiting(self, now_s: float, least_s: float = 0.0, after_s: float = float("-inf")) -> list[Sample]:
+    def waiting(self, now_s: float, least_s: float = 0.0, after_s: float = float("-inf")) -> list[RequestSample]:
         """The requests without an answer that have waited for `least_s`, and began after `after_s`. Oldest first."""
         return [
             self._sample(call, now_s, None, WAITING, _busy_since(call[0], busy_s, now_s))
@@ -229,11 +229,11 @@ class RequestMeter:
             longest_wait_ms=round(1000 * (now_s - next(began, now_s))),
         )
 
-    def _all_lanes(self) -> Iterator[Lane]:
+    def _all_lanes(self) -> Iterator[MeterLane]:
         return (lane for lanes in self.lanes.values() for lane in lanes)
 
 
-def _settle(lane: Lane) -> int:
+def _settle(lane: MeterLane) -> int:
     """Add the requests that were not recorded to the last sample. Returns the lane's count."""
     skipped = lane.gap - lane.countdown
     if skipped and lane.last is not None:
@@ -244,5 +244,5 @@ def _settle(lane: Lane) -> int:
     return lane.count
 
 
-def _busy_since(lane: Lane, busy_s: float, now_s: float) -> float:
+def _busy_since(lane: MeterLane, busy_s: float, now_s: float) -> float:
     return 0.0 if lane.store is None else lane.store.busy_s(now_s) - busy_s

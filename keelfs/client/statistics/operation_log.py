@@ -11,8 +11,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, WAITING, Sample
-from keelfs.client.statistics.paths import Paths
+from keelfs.client.statistics.meter import GROUPS, SAMPLES_MAX, WAITING, RequestSample
+from keelfs.client.statistics.paths import InodePaths
 
 if TYPE_CHECKING:
     from keelfs.client.statistics.reports import Statistics
@@ -25,7 +25,7 @@ _PIECE: Final = 100
 _RESULTS: Final = {**errno.errorcode, 0: "ok", WAITING: "waiting"}
 
 
-class Operation(NamedTuple):
+class LoggedOperation(NamedTuple):
     """One request of the kernel. docs/reference/json.md explains the fields. `weight`: how many requests it stands for."""
 
     time_ns: int
@@ -53,7 +53,7 @@ class Filter(NamedTuple):
     from_s: float = 0.0
     errors: bool = False
 
-    def accepts(self, sample: Sample) -> bool:
+    def accepts(self, sample: RequestSample) -> bool:
         """By everything but the path."""
         name, process = sample.lane.name, sample.process
         return (
@@ -64,15 +64,15 @@ class Filter(NamedTuple):
             and self.uid in (None, sample.uid)
         )
 
-    def covers(self, operation: Operation) -> bool:
+    def covers(self, operation: LoggedOperation) -> bool:
         """By the path."""
         return not self.path or any(f"{path}/".startswith(f"{self.path}/") for path in (operation.path, operation.target))
 
 
-class Batch(NamedTuple):
+class OperationBatch(NamedTuple):
     """`missed`: requests that passed unseen before these. `span_ns`: start and end of the time that `recent` covers."""
 
-    operations: Sequence[Operation] = ()
+    operations: Sequence[LoggedOperation] = ()
     missed: int = 0
     span_ns: Sequence[int] = ()
 
@@ -80,12 +80,12 @@ class Batch(NamedTuple):
 class OperationLog:
     """For one reader. `send` delivers a batch, and may wait for the reader. Its exceptions end the reading."""
 
-    def __init__(self, statistics: Statistics, wanted: Filter, send: Callable[[Batch], Awaitable[None]]) -> None:
+    def __init__(self, statistics: Statistics, wanted: Filter, send: Callable[[OperationBatch], Awaitable[None]]) -> None:
         self._meter = statistics.requests
-        self._paths = Paths(statistics.mountpoint, statistics.meta.root, statistics.dirs)
+        self._paths = InodePaths(statistics.mountpoint, statistics.meta.root, statistics.dirs)
         self._wanted = wanted
         self._send = send
-        self._queue: list[Sample] = []
+        self._queue: list[RequestSample] = []
         self._missed = 0
         self._searched_s = 0.0  # the duration of the last search for paths
 
@@ -97,8 +97,8 @@ class OperationLog:
             seconds = min(seconds, now_s - samples[0].began_s - samples[0].duration_s)
         samples = [one for one in samples if one.began_s + one.duration_s >= now_s - seconds]
         async for operations in self._described([*samples, *self._meter.waiting(now_s)], weighted=True):
-            await self._send(Batch(operations))
-        await self._send(Batch(span_ns=(now_ns - round(seconds * 1e9), now_ns)))
+            await self._send(OperationBatch(operations))
+        await self._send(OperationBatch(span_ns=(now_ns - round(seconds * 1e9), now_ns)))
 
     async def follow(self, is_ready: Callable[[], bool] = lambda: True) -> None:
         """Send an empty batch, then the requests as they end or begin to hang. `is_ready`: whether the reader takes more."""
@@ -106,7 +106,7 @@ class OperationLog:
         shown_s = float("-inf")  # the start of the last request that was shown as hanging
         self._meter.tap(self._take, self._wanted.from_s)
         try:
-            await self._send(Batch())
+            await self._send(OperationBatch())
             while True:
                 await asyncio.sleep(min(PAUSE_S + 10 * self._searched_s, _PAUSE_MAX_S))
                 if not is_ready():
@@ -115,14 +115,14 @@ class OperationLog:
                 shown_s = hanging[-1].began_s if hanging else shown_s
                 samples, self._queue = self._queue, []
                 async for operations in self._described([*samples, *hanging], weighted=False):
-                    await self._send(Batch(operations))
+                    await self._send(OperationBatch(operations))
                 if missed := self._missed:
                     self._missed = 0
-                    await self._send(Batch(missed=missed))
+                    await self._send(OperationBatch(missed=missed))
         finally:
             self._meter.untap(self._take)
 
-    def _take(self, sample: Sample) -> None:
+    def _take(self, sample: RequestSample) -> None:
         if len(self._queue) < _QUEUE_MAX:
             self._queue.append(sample)
         else:
@@ -139,7 +139,7 @@ class OperationLog:
             self._meter.tap(self._take, self._wanted.from_s)
         self._missed += self._meter.settle() - before
 
-    async def _described(self, samples: list[Sample], *, weighted: bool) -> AsyncIterator[list[Operation]]:
+    async def _described(self, samples: list[RequestSample], *, weighted: bool) -> AsyncIterator[list[LoggedOperation]]:
         paths, wanted = self._paths, self._wanted
         pieces = [samples[at : at + _PIECE] for at in range(0, len(samples), _PIECE)]
         inodes: set[int] = set()
@@ -164,11 +164,11 @@ class OperationLog:
             await asyncio.sleep(0)
 
 
-def _describe(sample: Sample, paths: Paths, offset_ns: int, weighted: bool) -> Operation:
+def _describe(sample: RequestSample, paths: InodePaths, offset_ns: int, weighted: bool) -> LoggedOperation:
     """A request that waits, but not for the store or a lock, waits for the metadata service."""
     lane, duration_s = sample.lane, round(sample.duration_s, 7)
     store_s = min(round(sample.store_s, 7), duration_s)
-    return Operation(
+    return LoggedOperation(
         round(sample.began_s * 1e9) + offset_ns,
         lane.name,
         _RESULTS.get(sample.errno) or str(sample.errno),

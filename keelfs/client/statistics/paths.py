@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.bounded import Recent
-from keelfs.client.statistics.meter import Sample
+from keelfs.client.statistics.meter import RequestSample
 
 if TYPE_CHECKING:
     from keelfs.client.cache.dir_cache import DirCache
@@ -25,7 +25,7 @@ _PIECE: Final = 2000  # directory entries between two turns of the event loop
 _UNKNOWN: Final = (0, b"")
 
 
-class Paths:
+class InodePaths:
     """The names that one reader has needed so far."""
 
     def __init__(self, mountpoint: Path, root: int, dirs: DirCache) -> None:
@@ -34,7 +34,7 @@ class Paths:
         self._dirs = dirs
         self._places: Recent[int, tuple[int, bytes]] = Recent(_NAMES_MAX)  # inode -> parent, name
 
-    def learn(self, sample: Sample) -> None:
+    def learn(self, sample: RequestSample) -> None:
         """Note the name that a request has found or given."""
         if sample.found and sample.name not in (b".", b".."):
             self._places.put(sample.found, (sample.ino, sample.name))

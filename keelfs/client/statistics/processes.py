@@ -37,7 +37,7 @@ def read_process(thread: int) -> Process | None:
     return found and Process(int(found[2]), os.fsdecode(found[1]))
 
 
-class Processes:
+class ProcessCache:
     """A cache, because reading /proc costs as much as a request. A young thread is read again sooner: it is likely to exec."""
 
     def __init__(self, read: Callable[[int], Process | None] = read_process) -> None:

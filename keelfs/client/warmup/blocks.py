@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.blocks.url_source import Place
+from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data.block_source import BlockSource
 from keelfs.client.data.chunk_maps import HOLE
 from keelfs.client.filesystem import FileSystem
@@ -21,7 +21,7 @@ class WarmupBlock(NamedTuple):
 
     ref: BlockRef
     key: str
-    place: Place
+    place: FilePosition
     length: int
 
 
@@ -70,7 +70,7 @@ class Blocks:
                 continue
             for number, start, count, size in block_ranges(extent.size, off, amount, self._block_bytes):
                 ref = BlockRef(extent.slice, number, size)
-                place = Place(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
+                place = FilePosition(ino, chunk * CHUNK_BYTES + at + number * self._block_bytes + start - off)
                 if (before := found.get(ref)) is None:
                     found[ref] = WarmupBlock(ref, self._objects.key(*ref), place, count)
                 else:
@@ -87,7 +87,7 @@ class Blocks:
             return (await self._codec.await_inline(known.inline.get(extent.slice, b"")))[off : off + amount]
         number, start, count, size = next(block_ranges(extent.size, off, amount, self._block_bytes))
         ref = BlockRef(extent.slice, number, size)
-        return b"".join(await self._source.read(ref, start, count, None, Place(ino, 0)))
+        return b"".join(await self._source.read(ref, start, count, None, FilePosition(ino, 0)))
 
     async def _map(self, ino: int, chunk: int) -> ChunkMap:
         tick = 0 if self._files is None else self._files.cache.attrs.tick

@@ -1,6 +1,6 @@
 """How a command asks a mount about its caches: it reads a virtual extended attribute of a file.
 
-    keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is an Answer: numbers and blanks
+    keel.cache.ACTION.OFFSET    acts on PIECE_BYTES of the file from OFFSET on. The value is a CachedBytes: numbers and blanks
 
 So the kernel checks that the caller may read the file, and it works through bind mounts, in containers and with both drivers
 (docs/internals/decisions/0066-cache-groups.md).
@@ -32,7 +32,7 @@ RELAYED: Final = errno.EREMOTE  # the grant allows no presigned URL for the whol
 _NAME: Final = re.compile(re.escape(PREFIX) + rb"([a-z-]{1,20})\.(\d{1,17})")
 
 
-class Action(enum.StrEnum):
+class CacheAction(enum.StrEnum):
     FETCH = "fetch"
     PIN = "pin"  # and fetch
     CHECK = "check"
@@ -47,7 +47,7 @@ class Action(enum.StrEnum):
         return self.startswith("group-")
 
 
-class Answer(NamedTuple):
+class CachedBytes(NamedTuple):
     """Bytes of the file, within the piece. Holes and inline data need no cache, and do not count."""
 
     stored: int = 0
@@ -62,18 +62,18 @@ class Answer(NamedTuple):
         return " ".join(map(str, self)).encode()
 
     @classmethod
-    def decode(cls, value: bytes) -> Answer:
+    def decode(cls, value: bytes) -> CachedBytes:
         """Later releases may append numbers. Raises ValueError."""
         return cls(*map(int, value.split()[: len(cls._fields)]))
 
 
-def name_of(action: Action, offset: int) -> bytes:
+def name_of(action: CacheAction, offset: int) -> bytes:
     return PREFIX + f"{action}.{offset}".encode()
 
 
-def parse(name: bytes) -> tuple[Action, int]:
+def parse(name: bytes) -> tuple[CacheAction, int]:
     """The action and the offset. Raises FsError: ENODATA."""
     found = _NAME.fullmatch(name)
-    if found is None or found[1].decode() not in set(Action) or int(found[2]) % PIECE_BYTES:
+    if found is None or found[1].decode() not in set(CacheAction) or int(found[2]) % PIECE_BYTES:
         raise FsError(errno.ENODATA)
-    return Action(found[1].decode()), int(found[2])
+    return CacheAction(found[1].decode()), int(found[2])

@@ -51,7 +51,7 @@ _REGULAR: Final = stat.S_IFREG >> 12
 
 
 @dataclass(slots=True)
-class Survey:
+class DirectorySamples:
     """The samples of a directory, by ascending inode, and which of them are taken care of. Pure logic."""
 
     inodes: array[int] = field(default_factory=lambda: array("Q"))
@@ -90,7 +90,7 @@ class SamplePrefetch:
         self._clock = clock
         self._inline_bytes = inline_bytes
         self._last: Recent[int, int] = Recent(_DIRECTORIES_MAX)  # directory -> the file that was missed last
-        self._surveys: dict[int, Survey] = {}  # oldest first
+        self._surveys: dict[int, DirectorySamples] = {}  # oldest first
         self._known = 0
         self._started: Recent[BlockRef, bool] = Recent(_PACKS_MAX)  # many files share a pack
         self._waiting: deque[tuple[int, int]] = deque(maxlen=_WAITING_MAX)  # directory, file
@@ -145,10 +145,12 @@ class SamplePrefetch:
                 if await self._loader.start(block) is not None:
                     self._loaded_bytes += block.ref.size
 
-    async def _survey(self, directory: int) -> Survey:
+    async def _survey(self, directory: int) -> DirectorySamples:
         sizes = await self._sizes(directory)
         found = sorted([(ino, size) for ino, size in sizes if self._inline_bytes < size <= SAMPLE_BYTES_MAX])
-        survey = Survey(array("Q", (ino for ino, _ in found)), array("I", (size for _, size in found)), bytearray(len(found)))
+        survey = DirectorySamples(
+            array("Q", (ino for ino, _ in found)), array("I", (size for _, size in found)), bytearray(len(found))
+        )
         while self._known + len(found) > _KNOWN_MAX or len(self._surveys) >= _DIRECTORIES_MAX:
             self._known -= len(self._surveys.pop(next(iter(self._surveys))).inodes)
         self._surveys[directory] = survey

@@ -19,11 +19,11 @@ from keelfs.client.warmup import requests
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.client.warmup.learning import Learning
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader
-from keelfs.client.warmup.requests import NO_CACHE, NO_GROUP, Action, Answer
+from keelfs.client.warmup.requests import NO_CACHE, NO_GROUP, CacheAction, CachedBytes
 from keelfs.client.warmup.warmer import DiskWarmer, GroupWarmer
 
 #: They take cache from other users, so only root and the mount's own user may ask for them.
-_PRIVILEGED: Final = frozenset((Action.PIN, Action.EVICT, Action.GROUP_EVICT))
+_PRIVILEGED: Final = frozenset((CacheAction.PIN, CacheAction.EVICT, CacheAction.GROUP_EVICT))
 
 
 class _Requests:
@@ -45,26 +45,26 @@ class _Requests:
         if (checking := self._attributes.access(ino, os.R_OK, caller)) is not None:  # the kernel does not check squashed users
             await checking
         answer, copies = await self._act(action, ino, offset), self._files.copies
-        if action is Action.CHECK and not offset and copies is not None:
+        if action is CacheAction.CHECK and not offset and copies is not None:
             answer = answer._replace(copies=int(copies.is_filled(ino)))
         return answer.encode()
 
-    async def _act(self, action: Action, ino: int, offset: int) -> Answer:
+    async def _act(self, action: CacheAction, ino: int, offset: int) -> CachedBytes:
         copies = self._files.copies
-        if copies is not None and action is Action.EVICT:
+        if copies is not None and action is CacheAction.EVICT:
             copies.evict(ino)
             await copies.removed()
-        if action is Action.FINISH:
+        if action is CacheAction.FINISH:
             if copies is not None:
                 await copies.warm(ino)
-            return Answer(to_copy=int(copies is not None))
+            return CachedBytes(to_copy=int(copies is not None))
         if (warmer := self.group if action.is_for_group else self.disk) is not None:
             return await warmer.act(action, ino, offset)
         if action.is_for_group:
             raise FsError(NO_GROUP)
         if not self._wants_cache:
             raise FsError(NO_CACHE)
-        return Answer()  # a file:// store needs no cache
+        return CachedBytes()  # a file:// store needs no cache
 
 
 @contextlib.asynccontextmanager

@@ -17,7 +17,7 @@ from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.blocks import Blocks, WarmupBlock
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
 from keelfs.client.warmup.pins import FileChunk, Pins
-from keelfs.client.warmup.requests import DISK_OUT, PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, Action, Answer
+from keelfs.client.warmup.requests import DISK_OUT, PIECE_BYTES, STORE_AWAY, TOO_MANY_PINS, CacheAction, CachedBytes
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES
 
@@ -30,13 +30,17 @@ class _Warmer(abc.ABC):
     def __init__(self, blocks: Blocks, loader: Loader) -> None:
         self._blocks = blocks
         self._loader = loader
-        self._actions: dict[Action, Callable[[list[WarmupBlock]], Awaitable[Answer]]] = {}
+        self._actions: dict[CacheAction, Callable[[list[WarmupBlock]], Awaitable[CachedBytes]]] = {}
 
-    async def act(self, action: Action, ino: int, offset: int) -> Answer:
+    async def act(self, action: CacheAction, ino: int, offset: int) -> CachedBytes:
         """Raises FsError."""
         missed = ""
         while True:
-            find = self._blocks.in_bulk if action in (Action.FETCH, Action.GROUP_FETCH) and not missed else self._blocks.of
+            find = (
+                self._blocks.in_bulk
+                if action in (CacheAction.FETCH, CacheAction.GROUP_FETCH) and not missed
+                else self._blocks.of
+            )
             blocks = await find(ino, offset, PIECE_BYTES)
             try:
                 return (await self._actions[action](blocks))._replace(stored=_bytes(blocks))
@@ -51,15 +55,15 @@ class _Warmer(abc.ABC):
             except OSError as error:
                 raise FsError(error.errno or errno.EIO, "cannot change the pins") from error
 
-    async def _check(self, blocks: list[WarmupBlock]) -> Answer:
-        return Answer(cached=_bytes([one for one in blocks if await self._loader.holds(one)]))
+    async def _check(self, blocks: list[WarmupBlock]) -> CachedBytes:
+        return CachedBytes(cached=_bytes([one for one in blocks if await self._loader.holds(one)]))
 
-    async def _fetch(self, blocks: list[WarmupBlock]) -> Answer:
+    async def _fetch(self, blocks: list[WarmupBlock]) -> CachedBytes:
         loads = {task: one for one in blocks if (task := await self._loader.start(one, is_requested=True)) is not None}
         await asyncio.gather(*map(asyncio.shield, loads))
         return (await self._check(blocks))._replace(changed=_bytes([one for task, one in loads.items() if task.result()]))
 
-    async def _evict(self, blocks: list[WarmupBlock]) -> Answer:
+    async def _evict(self, blocks: list[WarmupBlock]) -> CachedBytes:
         before = await self._check(blocks)
         await self._remove(blocks)
         left = await self._check(blocks)
@@ -75,7 +79,11 @@ class GroupWarmer(_Warmer):
     def __init__(self, blocks: Blocks, loader: GroupLoader) -> None:
         super().__init__(blocks, loader)
         self._group = loader.group
-        self._actions = {Action.GROUP_FETCH: self._fetch, Action.GROUP_CHECK: self._check, Action.GROUP_EVICT: self._evict}
+        self._actions = {
+            CacheAction.GROUP_FETCH: self._fetch,
+            CacheAction.GROUP_CHECK: self._check,
+            CacheAction.GROUP_EVICT: self._evict,
+        }
 
     async def _remove(self, blocks: list[WarmupBlock]) -> None:
         for one in blocks:
@@ -90,7 +98,12 @@ class DiskWarmer(_Warmer):
         self._cache = loader.cache
         self._pins = {disk: Pins(disk, root) for disk in loader.cache.disks}
         self._sweeping: asyncio.Task[None] | None = None
-        self._actions = {Action.FETCH: self._fetch, Action.PIN: self._pin, Action.CHECK: self._check, Action.EVICT: self._evict}
+        self._actions = {
+            CacheAction.FETCH: self._fetch,
+            CacheAction.PIN: self._pin,
+            CacheAction.CHECK: self._check,
+            CacheAction.EVICT: self._evict,
+        }
 
     async def keep_sweeping(self, clock: Clock) -> None:
         """Sweep now, and every hour, until cancelled."""
@@ -126,11 +139,11 @@ class DiskWarmer(_Warmer):
                 raise
             return set()
 
-    async def _check(self, blocks: list[WarmupBlock]) -> Answer:
+    async def _check(self, blocks: list[WarmupBlock]) -> CachedBytes:
         pinned = _bytes([one for one in blocks if await self._cache.run(one.key, partial(self._is_pinned, one))])
         return (await super()._check(blocks))._replace(pinned=pinned, evictions=self._cache.evictions)
 
-    async def _pin(self, blocks: list[WarmupBlock]) -> Answer:
+    async def _pin(self, blocks: list[WarmupBlock]) -> CachedBytes:
         async def pin() -> None:
             for one in blocks:
                 if not await self._cache.run(one.key, partial(self._add_pin, one)):

@@ -21,7 +21,7 @@ from keelfs.core.snapshots import history
 from keelfs.core.txn import ReadTxn
 
 
-class Part(enum.Enum):
+class Coverage(enum.Enum):
     """How much of a volume is chosen."""
 
     NONE = 0
@@ -29,10 +29,10 @@ class Part(enum.Enum):
     ALL = 2
 
 
-def of_volume(choice: Sequence[str], volume: str) -> Part:
+def of_volume(choice: Sequence[str], volume: str) -> Coverage:
     if not choice or volume in choice:
-        return Part.ALL
-    return Part.SOME if any(one.partition("/")[0] == volume for one in choice) else Part.NONE
+        return Coverage.ALL
+    return Coverage.SOME if any(one.partition("/")[0] == volume for one in choice) else Coverage.NONE
 
 
 def directories(choice: Sequence[str]) -> dict[str, int]:
@@ -48,7 +48,7 @@ class Chosen:
         self._since = since
         self._txn = txn
         self._choice = choice
-        self._parts: dict[int, Part] = {}
+        self._parts: dict[int, Coverage] = {}
         self._below = dict.fromkeys(directories(choice).values(), True)  # the known answers of `has_directory`
 
     def saved_inode(self, ino: int) -> Inode | None:
@@ -61,8 +61,8 @@ class Chosen:
         if not self._choice:
             return True
         part = self.part(inode.volume)
-        if part is not Part.SOME:
-            return part is Part.ALL
+        if part is not Coverage.SOME:
+            return part is Coverage.ALL
         if inode.nlink > ancestors.REACH and not inode.is_dir:
             return True
         limit = len(self._below) + ancestors.REACH
@@ -71,11 +71,11 @@ class Chosen:
             count > ancestors.REACH or len(self._below) > limit or self.has_directory(one) for count, one in enumerate(parents)
         )
 
-    def part(self, volume: int) -> Part:
+    def part(self, volume: int) -> Coverage:
         if volume not in self._parts:
             value = self._txn.get(keys.volume(volume))
             self._parts[volume] = (
-                Part.NONE if value is None else of_volume(self._choice, codec.decode_volume(volume, value).name)
+                Coverage.NONE if value is None else of_volume(self._choice, codec.decode_volume(volume, value).name)
             )
         return self._parts[volume]
 

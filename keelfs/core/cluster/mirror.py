@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys, numbers
 from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.cluster import backups, chosen, forks, moves, positions, succession
-from keelfs.core.cluster.chosen import Part
+from keelfs.core.cluster.chosen import Coverage
 from keelfs.core.context import Context
 from keelfs.core.entry import EndMirror, Entry, Fence, MirrorRecord, MirrorSource, MirrorStore, Result, TurnMirror
 from keelfs.core.errors import CorruptState, FsError
@@ -50,7 +50,7 @@ _OF_OWNERS: Final = (EndMirror, TurnMirror, MirrorStore, MirrorSource, MirrorRec
 _FIXED: Final = struct.Struct(f">BQ{DIGEST_BYTES}sq")
 
 
-class Store(NamedTuple):
+class MirrorStoreRecord(NamedTuple):
     """A mirror's own object store. If it is `whole`, it has all data that the metadata referred to at source index `index`. If
     not, `index` is the mirror's position when it got the store, and the initial copy is not complete. `only` lists what is
     copied: a volume (VOLUME) or the files below a directory (VOLUME/INODE, chosen.py); empty = everything. `incomplete`: the
@@ -65,7 +65,7 @@ class Store(NamedTuple):
 
     def has(self, volume: str) -> bool:
         """Whether the store gets data of this volume."""
-        return chosen.of_volume(self.only, volume) is not Part.NONE
+        return chosen.of_volume(self.only, volume) is not Coverage.NONE
 
     def is_changed_by(self, progress: MirrorStore) -> bool:
         """Whether a report of the copying says something new. The index never goes back."""
@@ -85,7 +85,7 @@ class Mirror(NamedTuple):
     cluster: str
     source: str
     halted: str = ""
-    store: Store | None = None  # None: data is read from the source's store
+    store: MirrorStoreRecord | None = None  # None: data is read from the source's store
     through: str = ""
     volumes: tuple[int, ...] = ()
     site: str = ""
@@ -98,18 +98,18 @@ def encode(mirror: Mirror) -> bytes:
 # Each record reads and writes the key, but its text hardly ever changes.
 @lru_cache(4)
 def _text(
-    cluster: str, source: str, halted: str, store: Store | None, through: str, volumes: tuple[int, ...], site: str
+    cluster: str, source: str, halted: str, store: MirrorStoreRecord | None, through: str, volumes: tuple[int, ...], site: str
 ) -> bytes:
     fields = {"cluster": cluster, "source": source, "halted": halted, "store": store, "through": through, "volumes": volumes}
     return json.dumps(fields | {"site": site}, sort_keys=True).encode()
 
 
 @lru_cache(4)
-def _fields(text: bytes) -> tuple[str, str, str, Store | None, str, tuple[int, ...], str]:
+def _fields(text: bytes) -> tuple[str, str, str, MirrorStoreRecord | None, str, tuple[int, ...], str]:
     """Raises ValueError, TypeError, KeyError."""
     found = json.loads(text)
     store = found.get("store")
-    kept = None if store is None else Store._make([*store[:-2], *map(tuple, store[-2:])])
+    kept = None if store is None else MirrorStoreRecord._make([*store[:-2], *map(tuple, store[-2:])])
     volumes = tuple(found.get("volumes", ()))
     return found["cluster"], found["source"], found["halted"], kept, found.get("through", ""), volumes, found.get("site", "")
 
@@ -150,7 +150,7 @@ def holdings(txn: ReadTxn, at: Mirror) -> positions.Holdings:
         if at.volumes:
             records = [(number, txn.get(keys.volume(number))) for number in at.volumes]
             names = [codec.decode_volume(number, value).name for number, value in records if value is not None]
-            covers = [name for name in names if chosen.of_volume(at.store.only, name) is Part.ALL]
+            covers = [name for name in names if chosen.of_volume(at.store.only, name) is Coverage.ALL]
     whole = [one for one in covers if "/" not in one][: positions.COVERS_MAX]
     held = positions.Holdings(at.site, in_part=bool(at.volumes), own_store=at.store is not None, covers=tuple(whole))
     return held if at.store is None else held._replace(incomplete=at.store.incomplete)
@@ -264,7 +264,7 @@ def keep(txn: WriteTxn, _: Context, op: MirrorStore) -> Result:
     if at is None:
         raise FsError(errno.EINVAL, "this cluster is not a mirror")
     if not op.index:
-        store = Store(op.url, at.index, at.now_ns, only=op.only) if op.url else None
+        store = MirrorStoreRecord(op.url, at.index, at.now_ns, only=op.only) if op.url else None
     elif at.store is None or at.store.url != op.url or op.index > at.index:
         raise FsError(errno.ESTALE, "the mirror's store was changed")
     elif not at.store.is_changed_by(op):
@@ -379,9 +379,9 @@ def _move_in(txn: WriteTxn, op: EndMirror) -> None:
         volume = codec.decode_volume(keys.short_at(key, 1), value)
         before = json.loads(volume.settings_json or "{}").get("store", "")
         part = chosen.of_volume(op.only, volume.name)
-        if before != op.store and part is not Part.NONE and (before or not volume.away):
+        if before != op.store and part is not Coverage.NONE and (before or not volume.away):
             # A volume that is between two Raft groups is served later with this record. Neither group has copied its last data.
-            is_whole = op.whole and part is Part.ALL and not volume.away
+            is_whole = op.whole and part is Coverage.ALL and not volume.away
             moving = {} if is_whole else {"far_store": before, "store_since": numbers.counter(txn, keys.NEXT_SLICE)}
             settings = _changed(volume.settings_json, store=op.store, **moving)
             txn.put(key, codec.encode_volume(volume._replace(settings_json=settings)))

@@ -35,7 +35,7 @@ INLINE_CHUNK_MAX: Final = 1 << 20
 LAST_CHUNK: Final = FILE_SIZE_MAX // CHUNK_BYTES - 1
 
 
-class Change(NamedTuple):
+class ChunkChange(NamedTuple):
     """The new contents of chunks `first` to `last`. `gained` and `freed` are the slices that it now holds in addition,
     and those that it no longer holds."""
 
@@ -47,7 +47,7 @@ class Change(NamedTuple):
     allocated: int
 
 
-class ChunkRange(NamedTuple):
+class ChunkSpan(NamedTuple):
     """Bytes `start` to `end` of each of the chunks `first` to `last`, which all have the extents in `value`."""
 
     first: int
@@ -64,7 +64,7 @@ class FileExtent(NamedTuple):
     extent: Extent
 
 
-def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[Change]) -> None:
+def write(txn: WriteTxn, ctx: Context, inode: Inode, changes: Sequence[ChunkChange]) -> None:
     for change in changes:
         share(txn, change.gained)
     for change in changes:
@@ -119,12 +119,12 @@ def _has_many(txn: ReadTxn, inode: Inode, first: int, last: int) -> bool:
     return any(count > STEP_RECORDS or total > STEP_EXTENTS for count, total in enumerate(totals, 1))
 
 
-def allocate(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
+def allocate(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Fill the holes in the range with zeros."""
     return [_change(one, extents.fill(one.value, one.start, one.end)) for one in _chunk_ranges(txn, inode, offset, length)]
 
 
-def zero(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
+def zero(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Replace the whole range by zeros."""
     return [
         _change(one, extents.splice(one.value, extents.zeros(one.start, one.end - one.start)))
@@ -132,7 +132,7 @@ def zero(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
     ]
 
 
-def punch(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
+def punch(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Make the whole range a hole."""
     return [
         _change(one, extents.replace(one.value, one.start, one.end, ()))
@@ -141,12 +141,12 @@ def punch(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
     ]
 
 
-def collapse(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
+def collapse(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Remove the range; the data after it moves towards the start."""
     return _shift(txn, inode, offset, offset + length, -length)
 
 
-def insert(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[Change]:
+def insert(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[ChunkChange]:
     """Insert a hole; the data from `offset` on moves towards the end."""
     return _shift(txn, inode, offset, offset, length)
 
@@ -160,7 +160,7 @@ def read(txn: ReadTxn, inode: Inode, offset: int, length: int) -> list[FileExten
     ]
 
 
-def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[FileExtent]) -> list[Change]:
+def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[FileExtent]) -> list[ChunkChange]:
     """Replace the contents of the range by `new`, with holes between. `new` is in order, and its slices already have an
     owner."""
     rows: dict[int, list[Extent]] = {}
@@ -175,7 +175,7 @@ def replace(txn: ReadTxn, inode: Inode, offset: int, length: int, new: Sequence[
     return changes
 
 
-def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[Change]:
+def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[ChunkChange]:
     """Keep the data before `keep`, move the data from `start` on by `by`, and remove what is between."""
     records = _records(txn, inode, keep // CHUNK_BYTES)
     rows: dict[int, list[Extent]] = {index: [] for index in records}
@@ -194,7 +194,7 @@ def _shift(txn: ReadTxn, inode: Inode, keep: int, start: int, by: int) -> list[C
         old, new = records.get(index, EMPTY), extents.encode(row)
         if old != new:
             freed = extents.unheld(new, extents.slices(old))
-            change = _change(ChunkRange(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(row))
+            change = _change(ChunkSpan(index, index, old, 0, 0), Spliced(new, freed), extents.distinct(row))
             changes.append(_require_inline_capacity(change, errno.EFBIG))
     return changes
 
@@ -226,7 +226,7 @@ def _records(txn: ReadTxn, inode: Inode, first: int) -> dict[int, bytes]:
     return found
 
 
-def _chunk_ranges(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkRange]:
+def _chunk_ranges(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkSpan]:
     """Divide a range of a file by chunks, with holes."""
     at, last = offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES
     for one in chunk_runs(txn, inode, at, last) if inode.allocated else ():
@@ -238,19 +238,19 @@ def _chunk_ranges(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Itera
         yield from _within(ChunkRun(at, last, EMPTY), offset, offset + length)
 
 
-def _within(one: ChunkRun, offset: int, end: int) -> Iterator[ChunkRange]:
+def _within(one: ChunkRun, offset: int, end: int) -> Iterator[ChunkSpan]:
     """The range within a run of chunks. Chunks that are only partly in the range are separate."""
     first, last, value = one
     if first < last and first * CHUNK_BYTES < offset:
-        yield ChunkRange(first, first, value, *_clip(first, offset, end))
+        yield ChunkSpan(first, first, value, *_clip(first, offset, end))
         first += 1
     cut = first < last and end < (last + 1) * CHUNK_BYTES
-    yield ChunkRange(first, last - cut, value, *_clip(first, offset, end))
+    yield ChunkSpan(first, last - cut, value, *_clip(first, offset, end))
     if cut:
-        yield ChunkRange(last, last, value, *_clip(last, offset, end))
+        yield ChunkSpan(last, last, value, *_clip(last, offset, end))
 
 
-def _by_chunk(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkRange]:
+def _by_chunk(txn: ReadTxn, inode: Inode, offset: int, length: int) -> Iterator[ChunkSpan]:
     """Like `_chunk_ranges`, with a single chunk in each."""
     for one in _chunk_ranges(txn, inode, offset, length):
         for index in range(one.first, one.last + 1):
@@ -263,15 +263,15 @@ def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
     return max(offset - base, 0), min(end - base, CHUNK_BYTES)
 
 
-def _change(before: ChunkRange, after: Spliced, slices: Sequence[Held] = ()) -> Change:
+def _change(before: ChunkSpan, after: Spliced, slices: Sequence[Held] = ()) -> ChunkChange:
     """`slices`: those that the new contents refer to."""
     old = before.value
     extents.require_capacity(before.last, old, after.value)
     allocated = extents.growth(before.last, old, after.value) * (before.last - before.first + 1)
-    return Change(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
+    return ChunkChange(before.first, before.last, after.value, extents.unheld(old, slices), after.freed, allocated)
 
 
-def _require_inline_capacity(change: Change, refusal: int) -> Change:
+def _require_inline_capacity(change: ChunkChange, refusal: int) -> ChunkChange:
     """The change, refused if the record would hold more inline data than fits in one answer."""
     gained = any(one.inline for one in change.gained)
     if gained and extents.inline_bytes(change.value) > INLINE_CHUNK_MAX:

@@ -19,9 +19,9 @@ from typing import Final
 
 from keelfs.core import codec, keys
 from keelfs.core.data import slice_uses
-from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.errors import CorruptState, FsError
-from keelfs.core.model import Settings
+from keelfs.core.model import StateSettings
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 Ranges = Sequence[tuple[int, int]]
@@ -38,7 +38,7 @@ def of_session(txn: ReadTxn, session: int) -> Ranges:
     return () if value is None else codec.decode_ranges(value)
 
 
-def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, bytes]:
+def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes, bytes]:
     """The pages that record these uses, for `write`. EINVAL unless each slice is allocated to the session, and is new or an
     open pack."""
     value = txn.get(keys.slice_allocation(session))
@@ -60,7 +60,7 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[Use]) -> dict[bytes, byte
     return pages
 
 
-def require_in_store(settings: Settings, number: int) -> None:
+def require_in_store(settings: StateSettings, number: int) -> None:
     """EIO for a new slice whose objects may be only in a store that the volume has left. A move copies only committed ones."""
     if number < settings.slices_min:
         raise FsError(errno.EIO, f"slice {number} was begun before the volume moved to another store; write the data again")

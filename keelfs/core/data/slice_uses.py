@@ -25,7 +25,7 @@ _HEAD: Final = struct.Struct(f">BQ{PAGE // 8}s")  # version, session, bits
 _PACK: Final = struct.Struct(">QII")  # slice, size, end of the used bytes
 
 
-class Use(NamedTuple):
+class SliceUse(NamedTuple):
     """An operation puts bytes between `start` and `end` of a slice into a file. The defaults use up a new slice."""
 
     slice: int
@@ -47,7 +47,7 @@ def session_of(page: bytes) -> int:
     return int.from_bytes(page[1:9], "big")
 
 
-def added(page: bytes | None, session: int, use: Use) -> bytes:
+def added(page: bytes | None, session: int, use: SliceUse) -> bytes:
     """The page after one more use. EINVAL if the use is not allowed."""
     number, size, start, end, joins = use
     if page is None:
@@ -67,9 +67,9 @@ def added(page: bytes | None, session: int, use: Use) -> bytes:
     return page + _PACK.pack(number, size, end) if end < size else page
 
 
-def merged(uses: Iterable[Use]) -> list[Use]:
+def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
     """The same effect with fewer uses: a valid join becomes part of the use of its pack just before it."""
-    firsts: list[Use] = []
+    firsts: list[SliceUse] = []
     ends: list[int] = []
     for use in uses:
         if use.joins and firsts and firsts[-1][:2] == use[:2] and ends[-1] <= use.start:

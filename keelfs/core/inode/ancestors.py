@@ -12,7 +12,7 @@ from itertools import islice
 from typing import Final, TypeVar
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import Names
+from keelfs.core.codec import ChargedNames
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import DEPTH_MAX, Inode
 from keelfs.core.txn import ReadTxn
@@ -65,7 +65,7 @@ def parents_of(txn: ReadTxn, inode: Inode, after: int = 0) -> Iterable[int]:
     return (parent for parent, _ in islice(links_of(txn, inode.ino, after), REACH)) if has_links(inode) else ()
 
 
-def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, Names]]:
+def links_of(txn: ReadTxn, ino: int, after: int = 0) -> Iterator[tuple[int, ChargedNames]]:
     """All directories behind `after` that hold names of a file with several names, in order."""
     for key, value in txn.scan(keys.links(ino), keys.link(ino, after)):
         yield keys.number_at(key, 9), codec.decode_names(value)

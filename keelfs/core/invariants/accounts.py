@@ -18,7 +18,7 @@ from keelfs.core.codec import KeptAccount
 from keelfs.core.inode import usage
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import Part, State, Violation
+from keelfs.core.invariants.state import InodeRange, State, Violation
 
 
 def check(state: State) -> Iterator[Violation]:
@@ -34,7 +34,7 @@ def check(state: State) -> Iterator[Violation]:
         )
 
 
-class Sums(NamedTuple):
+class SubtreeSums(NamedTuple):
     """The usage below each directory, by row."""
 
     bytes: memoryview
@@ -46,11 +46,11 @@ class Sums(NamedTuple):
         return usage.Cost(self.bytes[row], self.files[row], self.dirs[row])
 
 
-def below(state: State) -> Sums:
+def below(state: State) -> SubtreeSums:
     """Recount all directories. Those that are their own ancestors have only a partial sum."""
     table = state.inodes
     column, rows = state.workspace.column, len(table)
-    sums = Sums(column("Q", rows), column("Q", rows), column("Q", rows), column("I", rows))
+    sums = SubtreeSums(column("Q", rows), column("Q", rows), column("Q", rows), column("I", rows))
     linked = Sorted(state.workspace, 16)
     state.run("counting usage", partial(_count_entries, state, sums, linked), state.ranges(keys.DENTRY))
     for record, _ in groupby(linked):  # the bytes of a file with several names in a directory count once
@@ -85,7 +85,7 @@ def account_parent(state: State, row: int) -> int:
     return table.parent[row]
 
 
-def _count_entries(state: State, sums: Sums, linked: Sorted, directories: range) -> None:
+def _count_entries(state: State, sums: SubtreeSums, linked: Sorted, directories: range) -> None:
     """Write the cost of each directory's entries, without the bytes of files with several names: those go to `linked`."""
     table = state.inodes
     with linked.adding() as add:
@@ -182,7 +182,7 @@ def owners(state: State) -> dict[bytes, usage.Cost]:
     return counted
 
 
-def _owned(state: State, part: Part) -> Iterable[tuple[tuple[int, int, int], list[int]]]:
+def _owned(state: State, part: InodeRange) -> Iterable[tuple[tuple[int, int, int], list[int]]]:
     """The cost of a part's inodes, by volume, user and group."""
     table, of_trash = state.inodes, state.inodes.of_trash
     counted: defaultdict[tuple[int, int, int], list[int]] = defaultdict(lambda: [0, 0, 0])

@@ -13,7 +13,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, xattrs
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import Part, State, Violation
+from keelfs.core.invariants.state import InodeRange, State, Violation
 from keelfs.core.model import SYMLINK_MAX, Inode
 from keelfs.core.tree import acl_change
 
@@ -30,7 +30,7 @@ def check(state: State) -> Iterator[Violation]:
     yield from _lists(state, lists, used)
 
 
-def _inodes(state: State, lists: dict[int, KeptAcl], uses: Sorted, part: Part) -> Iterator[Violation]:
+def _inodes(state: State, lists: dict[int, KeptAcl], uses: Sorted, part: InodeRange) -> Iterator[Violation]:
     names = _Names(state, lists, part.numbers)
     with uses.adding() as add:
         for inode in state.each_inode(part.numbers):

@@ -15,7 +15,7 @@ from keelfs.core.data import extents
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.invariants.numbers import above
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import ALL, Part, State, Violation, ranges
+from keelfs.core.invariants.state import ALL, InodeRange, State, Violation, ranges
 from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent
 
 _INLINE = 1 << 31
@@ -41,7 +41,7 @@ def _saved(state: State, held: Sorted, numbers: range) -> Iterator[Violation]:
             yield from _hold(add, keys.number_at(key), keys.short_at(key, 9), extents.decode(value))
 
 
-def _chunks(state: State, held: Sorted, part: Part) -> Iterator[Violation]:
+def _chunks(state: State, held: Sorted, part: InodeRange) -> Iterator[Violation]:
     table = state.inodes
     allocated = table.allocated[part.rows].tolist()
     covered = [0] * len(allocated)

@@ -14,7 +14,7 @@ from itertools import groupby
 from keelfs.core import codec, keys
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.invariants.state import Part, State, Violation
+from keelfs.core.invariants.state import InodeRange, State, Violation
 from keelfs.core.model import FIRST_COOKIE
 
 _HIGH = 64
@@ -93,7 +93,7 @@ def _listings(state: State) -> Iterator[Violation]:
             yield Violation(5, f"cookie {cookie} of {parent} lists {name!r}, which is no entry", ino=parent)
 
 
-def _files(state: State, names: _Names, part: Part) -> Iterator[Violation]:
+def _files(state: State, names: _Names, part: InodeRange) -> Iterator[Violation]:
     table = state.inodes
     columns = (table.number, table.mode, table.nlink, table.parent, names.count)
     for ino, mode, nlink, parent, count in zip(*[column[part.rows] for column in columns], strict=True):

@@ -28,7 +28,7 @@ _U32: Final = 4
 _U64: Final = 8
 
 
-class Kind(NamedTuple):
+class RecordKind(NamedTuple):
     """`shortest` and `longest`: bytes of the key without its prefix. `read` raises CorruptState."""
 
     shortest: int
@@ -109,18 +109,18 @@ def _value(decode: Callable[[bytes], object]) -> Callable[[bytes, bytes], object
     return lambda _key, value: decode(value)
 
 
-def _exactly(size: int, read: Callable[[bytes, bytes], object]) -> Kind:
-    return Kind(size, size, read)
+def _exactly(size: int, read: Callable[[bytes, bytes], object]) -> RecordKind:
+    return RecordKind(size, size, read)
 
 
 #: Prefix -> its keys and values. Each prefix of keys.TABLE is here.
-KINDS: Final[dict[bytes, Kind]] = {
+KINDS: Final[dict[bytes, RecordKind]] = {
     keys.INODE: _exactly(_U64, _inode),
-    keys.DENTRY: Kind(_U64 + 1, _U64 + NAME_MAX, _value(codec.decode_dentry)),
+    keys.DENTRY: RecordKind(_U64 + 1, _U64 + NAME_MAX, _value(codec.decode_dentry)),
     keys.LISTING: _exactly(2 * _U64, _value(codec.decode_listing)),
     keys.CHUNK: _exactly(_U64 + _U32, _value(extents.check)),
     keys.INLINE: _exactly(_U64, _plain(1 << 26)),
-    keys.XATTR: Kind(_U64 + 1, _U64 + XATTR_NAME_MAX, _plain(XATTR_VALUE_MAX)),
+    keys.XATTR: RecordKind(_U64 + 1, _U64 + XATTR_NAME_MAX, _plain(XATTR_VALUE_MAX)),
     keys.SYMLINK: _exactly(_U64, _plain(SYMLINK_MAX)),
     keys.LINK: _exactly(2 * _U64, _value(codec.decode_names)),
     keys.BACKLOG: _exactly(_U64, _value(codec.decode_backlog)),
@@ -133,12 +133,12 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.RESULT: _exactly(2 * _U64, _value(codec.decode_result)),
     keys.INODE_ALLOCATION: _exactly(_U64, _value(codec.decode_ranges)),
     keys.VOLUME: _exactly(_U32, _volume),
-    keys.VOLUME_NAME: Kind(1, _VOLUME_NAME_MAX, _value(codec.decode_count)),
+    keys.VOLUME_NAME: RecordKind(1, _VOLUME_NAME_MAX, _value(codec.decode_count)),
     keys.LEDGER: _exactly(_U32, _value(codec.decode_ledger)),
     keys.ACL: _exactly(_U64, _value(codec.decode_acl)),
     keys.ACL_NUMBER: _exactly(_DIGEST_BYTES, _value(codec.decode_counter)),
     keys.COUNTER: _exactly(1, _value(codec.decode_counter)),
-    keys.META: Kind(1, _VOLUME_NAME_MAX, _about),
+    keys.META: RecordKind(1, _VOLUME_NAME_MAX, _about),
     keys.LOCKS: _exactly(_U64 + 1, _value(locks.decode)),
     keys.LOCKED_BY: _exactly(2 * _U64 + 1, _mark),
     keys.LOCK_COUNT: _exactly(_U64, _value(codec.decode_counter)),
@@ -151,24 +151,24 @@ KINDS: Final[dict[bytes, Kind]] = {
     keys.SLICE_USES: _exactly(_U64, _value(slice_uses.session_of)),
     keys.TRASH: _exactly(_U32 + _U64, _trash),
     keys.REMOVAL: _exactly(_U64, _value(budgets.decode_removal)),
-    keys.BUDGET: Kind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
-    keys.QUEUE: Kind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
+    keys.BUDGET: RecordKind(1 + _U32, 2 + 2 * _U32, _value(budgets.decode_budget)),
+    keys.QUEUE: RecordKind(1 + _U32 + _U64, 2 + 2 * _U32 + _U64, _value(codec.decode_counter)),
     keys.CLONE: _exactly(2 * _U64, _value(codec.decode_clone)),
-    keys.MIRRORED_BY: Kind(1, positions.CLUSTER_MAX, positions.decode),
+    keys.MIRRORED_BY: RecordKind(1, positions.CLUSTER_MAX, positions.decode),
     keys.QUARANTINE: _exactly(_U32, _value(quarantine.decode)),
     keys.SNAPSHOT: _exactly(_U32 + 2, _value(catalog.decode)),
-    keys.SNAPSHOT_NAME: Kind(_U32 + _U64 + 1, _U32 + _U64 + NAME_MAX, _value(codec.decode_counter)),
+    keys.SNAPSHOT_NAME: RecordKind(_U32 + _U64 + 1, _U32 + _U64 + NAME_MAX, _value(codec.decode_counter)),
     keys.SNAPSHOT_AGE: _exactly(_U32 + 2 * _U64 + 1, _mark),
     keys.SNAPSHOT_HEAD: _exactly(_U32 + _U64, _value(catalog.decode_head)),
     keys.SNAPSHOT_SPACE: _exactly(_U32 + _U64, _value(catalog.decode_space)),
     keys.DELETED_SNAPSHOT: _exactly(_U32 + _U64, lambda key, value: _mark(key, value[:1])),
     keys.HISTORY: _exactly(_U64, _value(history.decode)),
-    keys.VERSION: Kind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
-    keys.CHANGED: Kind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
+    keys.VERSION: RecordKind(2 * _U64 + 2, 2 * _U64 + 2 + NAME_MAX, _version),
+    keys.CHANGED: RecordKind(2 * _U64 + 1, 2 * _U64 + 1 + NAME_MAX, _value(codec.decode_count)),
     keys.SCHEDULE: _exactly(_U32 + _U64, _value(schedule.decode)),
-    keys.MOVE: Kind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
-    keys.JUNCTION: Kind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),
-    keys.GRANTS: Kind(1, grant.NAME_BYTES_MAX, grant_table.decode),
+    keys.MOVE: RecordKind(1 + _U32, 2 + 3 * _U64 + NAME_MAX, _move),
+    keys.JUNCTION: RecordKind(_U32 + 1, _U32 + _VOLUME_NAME_MAX, _value(codec.decode_counter)),
+    keys.GRANTS: RecordKind(1, grant.NAME_BYTES_MAX, grant_table.decode),
     keys.RAFT_GROUP: _exactly(1, groups.decode_group),
-    keys.PLACE: Kind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),
+    keys.PLACE: RecordKind(1, _VOLUME_NAME_MAX, _value(groups.decode_place)),
 }

@@ -23,7 +23,7 @@ _CATALOG: Final = (
 
 
 def check(state: State) -> Iterator[Violation]:
-    found = Recount(state)
+    found = SnapshotRecount(state)
     for key, value in found.wrong_catalog().items():
         text = f"the record {key.hex()} of snapshots is {state.get(key)!r}, a recount gives {value!r}"
         yield Violation(49, text, volume=keys.short_at(key, 1))
@@ -33,7 +33,7 @@ def check(state: State) -> Iterator[Violation]:
         yield Violation(50, f"the list of changes after a snapshot {'lacks' if value else 'has the stray key'} {key.hex()}")
 
 
-class Recount:
+class SnapshotRecount:
     """Reads all keys of snapshots once. Snapshots are named by volume and number.
 
     `broken`: inodes of which snapshots have lost something. `wrong_changes`: what wrong keys.CHANGED must hold."""

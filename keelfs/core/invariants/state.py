@@ -17,7 +17,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.invariants.inode_table import NOWHERE, InodeTable
 from keelfs.core.invariants.records import require
 from keelfs.core.invariants.workspace import Workspace
-from keelfs.core.model import Inode, Session, Volume
+from keelfs.core.model import Inode, SessionRecord, Volume
 from keelfs.core.snapshots import history
 from keelfs.core.txn import ReadTxn
 
@@ -44,7 +44,7 @@ class Violation(NamedTuple):
         return f"I{self.number}: {self.text}"
 
 
-class Part(NamedTuple):
+class InodeRange(NamedTuple):
     """Adjacent inodes: their rows, and their numbers. Every number is in one part, also if no inode has it."""
 
     rows: slice
@@ -68,7 +68,7 @@ class State:
         self._decode_all()
         self.inodes = InodeTable(self.workspace, self.count[keys.INODE])
         step = self.workspace.part_keys
-        self.parts = [Part(slice(at * step, (at + 1) * step), one) for at, one in enumerate(self.ranges(keys.INODE))]
+        self.parts = [InodeRange(slice(at * step, (at + 1) * step), one) for at, one in enumerate(self.ranges(keys.INODE))]
         self.run("reading inodes", self._fill, self.parts)
         self.inodes.finish()
         self.orphans = {keys.number_at(key) for key, _ in self.pairs(keys.ORPHAN)}
@@ -78,7 +78,7 @@ class State:
         self.volumes: dict[int, Volume] = {
             (number := keys.short_at(key, 1)): codec.decode_volume(number, value) for key, value in self.pairs(keys.VOLUME)
         }
-        self.sessions: dict[int, Session] = {
+        self.sessions: dict[int, SessionRecord] = {
             (number := keys.number_at(key)): codec.decode_session(number, value, 0) for key, value in self.pairs(keys.SESSION)
         }
 
@@ -173,7 +173,7 @@ class State:
             if count:
                 yield prefix, (count, splits)
 
-    def _fill(self, part: Part) -> None:
+    def _fill(self, part: InodeRange) -> None:
         row, inodes = part.rows.start, self.each_inode(part.numbers)
         while batch := list(islice(inodes, _BATCH)):
             self.inodes.write(row, batch)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from keelfs.core import codec, keys, quarantine
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE, InodeTable
-from keelfs.core.invariants.state import Part, State, Violation
+from keelfs.core.invariants.state import InodeRange, State, Violation
 from keelfs.core.model import Usage
 
 
@@ -47,7 +47,7 @@ def _names(table: InodeTable, rows: slice) -> list[int]:
 
 
 def _by_volume(state: State, values: Callable[[InodeTable, slice], Iterable[int]]) -> Counter[int]:
-    def sums(part: Part) -> Iterator[dict[int, int]]:
+    def sums(part: InodeRange) -> Iterator[dict[int, int]]:
         found: dict[int, int] = {}
         for volume, value in zip(state.inodes.volume[part.rows], values(state.inodes, part.rows), strict=True):
             found[volume] = found.get(volume, 0) + value

@@ -13,7 +13,7 @@ import json
 from typing import Final
 
 from keelfs.core import codec, keys, numbers
-from keelfs.core.codec import Load
+from keelfs.core.codec import LoadRecord
 from keelfs.core.context import Context
 from keelfs.core.entry import BeginLoad, CreateVolume, Result
 from keelfs.core.errors import CorruptState, FsError
@@ -57,7 +57,7 @@ def apply(txn: WriteTxn, ctx: Context, op: BeginLoad) -> Result:
     made = create_volume.apply(txn, ctx, CreateVolume(op.name, without_trash, 0, 0, 0o755), op.nodes_max)
     if made.inode is None:
         raise CorruptState(f"volume {made.first} was made without a root")
-    load = Load(op.dump, made.inode.ino, op.nodes_max, 0, 0, tuple(zip(old, new, strict=True)))
+    load = LoadRecord(op.dump, made.inode.ino, op.nodes_max, 0, 0, tuple(zip(old, new, strict=True)))
     value = txn.get(keys.volume(made.first))
     if value is not None:
         volume = codec.decode_volume(made.first, value)._replace(settings_json=text, loading=True)

@@ -32,7 +32,7 @@ from keelfs.core.context import Context, load_for
 from keelfs.core.data import digests, encoding, extents, slice_allocations
 from keelfs.core.data.extents import Held
 from keelfs.core.data.ranges import INLINE_CHUNK_MAX
-from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.data.slices import chunk_at, put_chunk, release, share
 from keelfs.core.entry import CommitSlices, NewSlice, Result
 from keelfs.core.errors import FsError
@@ -48,7 +48,7 @@ from keelfs.core.model import (
     SPILL_MAX,
     Extent,
     Inode,
-    Settings,
+    StateSettings,
 )
 from keelfs.core.tree import contents
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -127,10 +127,10 @@ def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[Ne
     return tuple(rest)
 
 
-def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool]:
+def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], bool]:
     """The use of each slice, and whether any is a join. EINVAL for invalid slices, EFBIG beyond the largest file size."""
     seen: dict[int, NewSlice] = {}
-    uses: dict[int, Use] = {}
+    uses: dict[int, SliceUse] = {}
     joined = False
     for new in slices:
         if new.chunk >= _CHUNKS_MAX:
@@ -151,12 +151,12 @@ def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[Use], bool]
         start, end = new.off, new.size if new.data else new.off + new.length  # an inline slice is never a pack
         if first is not None:
             start, end = min(start, uses[new.slice].start), max(end, uses[new.slice].end)
-        uses[new.slice] = Use(new.slice, new.size, start, end, new.joins)
+        uses[new.slice] = SliceUse(new.slice, new.size, start, end, new.joins)
         joined |= new.joins
     return uses.values(), joined
 
 
-def require_inline_limits(txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: Settings, spills: bool) -> None:
+def require_inline_limits(txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool) -> None:
     """EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
     if spills:

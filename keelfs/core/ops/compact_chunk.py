@@ -20,7 +20,7 @@ from typing import Final
 
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import digests, extents, slice_allocations
-from keelfs.core.data.slice_uses import Use
+from keelfs.core.data.slice_uses import SliceUse
 from keelfs.core.data.slices import chunk_at, put_chunk, release
 from keelfs.core.entry import CompactChunk, Result
 from keelfs.core.errors import FsError
@@ -43,7 +43,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CompactChunk) -> Result:
         raise FsError(errno.EINVAL, f"byte {end} of chunk {op.chunk} is beyond the end of the file")
     row = _laid(old, op)
     slice_allocations.require_in_store(ctx.accounting.settings(inode.volume), op.slice)
-    pages = slice_allocations.prepare(txn, ctx.session, [Use(op.slice)])
+    pages = slice_allocations.prepare(txn, ctx.session, [SliceUse(op.slice)])
     after = extents.replace(value, start, end, row)
     if len(after.value) > len(value):
         raise FsError(errno.EINVAL, f"chunk {op.chunk} of inode {op.ino} would have more extents than before")

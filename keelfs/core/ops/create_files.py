@@ -18,7 +18,7 @@ from typing import Final
 from keelfs.core import keys
 from keelfs.core.context import Context, journal_time
 from keelfs.core.data import digests, extents, slice_allocations, slices
-from keelfs.core.data.slice_uses import Use, merged
+from keelfs.core.data.slice_uses import SliceUse, merged
 from keelfs.core.entry import CreateFiles, NewFile, NewSlice, Result, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, ancestors
@@ -80,7 +80,7 @@ class _Batch:
         self._shapes: dict[object, _Shape] = {}
         self._files: list[Inode] = []
         self._created: list[Inode] = []  # for each of `_files`: _Shape.created, which has its first owners
-        self._uses: list[Use] = []
+        self._uses: list[SliceUse] = []
 
     def shape_of(self, file: NewFile) -> _Shape:
         key = file.shape, file.data is None and self._op.kill_priv  # only a write clears the set-id bits

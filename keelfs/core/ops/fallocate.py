@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from keelfs.core.context import Context, load_for
 from keelfs.core.data import ranges
-from keelfs.core.data.ranges import Change
+from keelfs.core.data.ranges import ChunkChange
 from keelfs.core.entry import Fallocate, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import require_free, require_mutable
@@ -32,7 +32,7 @@ INSERT_RANGE: Final = 32
 class _Form(NamedTuple):
     """`plan` takes (txn, inode, offset, length). `size` takes (size, offset, length) and returns the new size, or refuses."""
 
-    plan: Callable[[ReadTxn, Inode, int, int], list[Change]]
+    plan: Callable[[ReadTxn, Inode, int, int], list[ChunkChange]]
     size: Callable[[int, int, int], int]
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import Load
+from keelfs.core.codec import LoadRecord
 from keelfs.core.context import Context, load
 from keelfs.core.data import digests, extents, slices
 from keelfs.core.data.extents import Held
@@ -127,7 +127,7 @@ class _Charges:
 class _Batch:
     """A batch that is being loaded. `txn` is a buffer, so an error refuses the whole batch."""
 
-    def __init__(self, txn: WriteBuffer, ctx: Context, volume: int, progress: Load) -> None:
+    def __init__(self, txn: WriteBuffer, ctx: Context, volume: int, progress: LoadRecord) -> None:
         self._txn = txn
         self._ctx = ctx
         self._volume = volume

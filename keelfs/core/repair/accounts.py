@@ -9,12 +9,12 @@ from keelfs.core.codec import KeptAccount
 from keelfs.core.inode import usage
 from keelfs.core.invariants import State, accounts
 from keelfs.core.invariants.inode_table import DIRECTORY
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 _EMPTY: Final = KeptAccount(0, 0, 0, 0, None, 0, False)
 
 
-def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     _recount_trees(planned, state)
     for key, size in list(accounts.mischarged(state)):
         planned.put(key, codec.encode_names(codec.decode_names(state.get(key) or b"").number, size))
@@ -54,7 +54,7 @@ def _recount_trees(planned: PlannedChanges, state: State) -> None:
         planned.put(key, codec.MARK)
 
 
-def _heights(state: State, sums: accounts.Sums) -> dict[int, int]:
+def _heights(state: State, sums: accounts.SubtreeSums) -> dict[int, int]:
     """The height of each directory, by row. It changes no more than necessary: the state may be in use meanwhile."""
     table, heights = state.inodes, dict[int, int]()
     for row in sorted(filter(table.is_living_directory, range(len(table))), key=sums.height.__getitem__):

@@ -16,7 +16,7 @@ from keelfs.core.inode.acl import Acl
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import NOWHERE, SYMLINK
 from keelfs.core.model import SYMLINK_MAX, Inode
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 _Lists = dict[int, tuple[int, Acl]]
 
@@ -25,7 +25,7 @@ LOST_TARGET: Final = b"(target lost)"
 _GROUP_BITS: Final = 0o070
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     _repair_symlinks(planned, state, notes)
     lists = _good_lists(planned, state, notes)
     uses = Counter(number for one in state.saved_inodes() for number in (one.acl, one.default_acl) if number)
@@ -56,7 +56,7 @@ def _size(planned: PlannedChanges, inode: Inode) -> int:
     return inode.size if now is None else now.size
 
 
-def _repair_symlinks(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def _repair_symlinks(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     table = state.inodes
     for key, _ in state.pairs(keys.SYMLINK):
         row = table.find(keys.number_at(key))
@@ -76,7 +76,7 @@ def _repair_symlinks(planned: PlannedChanges, state: State, notes: Notes) -> Non
             planned.store(inode._replace(size=len(target)))
 
 
-def _good_lists(planned: PlannedChanges, state: State, notes: Notes) -> _Lists:
+def _good_lists(planned: PlannedChanges, state: State, notes: RepairNotes) -> _Lists:
     """Valid ACLs in canonical form, by number, with their volumes. Of duplicates, the first is kept."""
     lists: _Lists = {}
     for key, value in state.pairs(keys.ACL):
@@ -91,7 +91,7 @@ def _good_lists(planned: PlannedChanges, state: State, notes: Notes) -> _Lists:
     return lists
 
 
-def _with_lists(inode: Inode, lists: _Lists, notes: Notes) -> Inode:
+def _with_lists(inode: Inode, lists: _Lists, notes: RepairNotes) -> Inode:
     """The inode with its remaining ACLs, and the mode that follows from its access ACL."""
     after = inode
     # Equal ACLs of a volume must share one number. Reversed, so that the first one wins.

@@ -16,10 +16,10 @@ from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.lock import locks
 from keelfs.core.lock.locks import LockSet
 from keelfs.core.model import CLOSING
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     acked = {keys.number_at(key): codec.decode_acked(value) for key, value in state.pairs(keys.SESSION_ACKED)}
     whole = {
         number
@@ -60,7 +60,7 @@ def _repair_inode_allocations(planned: PlannedChanges, state: State, whole: set[
             planned.put(keys.inode_allocation(number), codec.encode_ranges(ranges))
 
 
-def _repair_slice_allocations(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
+def _repair_slice_allocations(planned: PlannedChanges, state: State, whole: set[int], notes: RepairNotes) -> None:
     """Leave numbers that are allocated twice with one session, and remove allocations without a session. A client cannot commit
     slices whose allocation it lost."""
     allocations = {keys.number_at(key): codec.decode_ranges(value) for key, value in state.pairs(keys.SLICE_ALLOCATION)}
@@ -85,7 +85,7 @@ def _repair_slice_allocations(planned: PlannedChanges, state: State, whole: set[
             planned.delete(key)
 
 
-def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes: Notes) -> None:
+def _repair_locks(planned: PlannedChanges, state: State, whole: set[int], notes: RepairNotes) -> None:
     wanted: dict[bytes, bytes] = {}
     counts: Counter[int] = Counter()
     table = state.inodes

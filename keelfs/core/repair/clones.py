@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from keelfs.core import keys
 from keelfs.core.invariants import State
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
-def give_up(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def give_up(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     for key in [key for key, _ in state.pairs(keys.CLONE)]:
         planned.delete(key)
     notes.made("unfinished clones were cancelled; their parts are in lost+found")

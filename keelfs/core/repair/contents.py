@@ -14,10 +14,10 @@ from keelfs.core.invariants import State
 from keelfs.core.invariants.contents import fits
 from keelfs.core.invariants.inode_table import NOWHERE, REGULAR
 from keelfs.core.model import CHUNK_BYTES, FILE_SIZE_MAX, ZEROS, Extent
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     kinds: dict[int, tuple[int, bool]] = {}
     owners: Counter[int] = Counter()
     covered: Counter[int] = Counter()
@@ -70,7 +70,9 @@ def _agreed_sizes(state: State) -> dict[int, int]:
     return {one.slice: one.size for one, count in reversed(votes.most_common()) if count > 1}
 
 
-def _repair_inodes(planned: PlannedChanges, state: State, covered: Counter[int], sizes: dict[int, int], notes: Notes) -> None:
+def _repair_inodes(
+    planned: PlannedChanges, state: State, covered: Counter[int], sizes: dict[int, int], notes: RepairNotes
+) -> None:
     """Correct `allocated`, and the size of files that are shorter than their data. `sizes`: where the data of those ends."""
     for row, (ino, allocated) in enumerate(zip(state.inodes.number, state.inodes.allocated, strict=True)):
         if allocated != covered[ino] or ino in sizes:
@@ -82,7 +84,9 @@ def _repair_inodes(planned: PlannedChanges, state: State, covered: Counter[int],
                 notes.made(f"inode {ino} had a size smaller than its data; its size is now {size} bytes")
 
 
-def _sound(planned: PlannedChanges, chunk: list[Extent], kinds: dict[int, tuple[int, bool]], notes: Notes) -> list[Extent]:
+def _sound(
+    planned: PlannedChanges, chunk: list[Extent], kinds: dict[int, tuple[int, bool]], notes: RepairNotes
+) -> list[Extent]:
     """The valid extents, in order. An extent that overlaps an earlier one is cut."""
     kept: list[Extent] = []
     at = 0

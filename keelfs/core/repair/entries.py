@@ -13,18 +13,18 @@ from keelfs.core import codec, keys
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.model import FIRST_COOKIE
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.tree import directory
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     _settle_volumes(planned, state)
     _restore(planned, state, notes)
     _correct(planned, state, notes)
     _cut_circles(planned, state, notes)
 
 
-def _restore(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def _restore(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Restore entries of which only the listing key is left."""
     table = state.inodes
     stray = []
@@ -52,7 +52,7 @@ def _restore(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.delete(key)  # also if the entry has another cookie: it is listed again under that one
 
 
-def _correct(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def _correct(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     table = state.inodes
     named: set[int] = set()  # directories that already have their name
     for key, value in planned.scan(keys.DENTRY):
@@ -155,7 +155,7 @@ def _is_taken(planned: PlannedChanges, parent: int, cookie: int, listed: bytes) 
     return directory.find(planned, parent, name) == (ino, kind, cookie)
 
 
-def _cut_circles(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def _cut_circles(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Remove the name of each directory that is its own ancestor. Later it is handled as one without a name."""
     table = state.inodes
     seen = state.workspace.column("B", len(table))  # 1: on the current path, 2: done

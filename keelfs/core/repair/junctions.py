@@ -6,10 +6,10 @@ from keelfs.core import codec, keys
 from keelfs.core.inode import junctions
 from keelfs.core.invariants import State
 from keelfs.core.invariants.junctions import key_of, marked
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     wanted: dict[bytes, int] = {}
     for inode in list(marked(state)):
         key = key_of(state, inode)

@@ -12,11 +12,11 @@ from keelfs.core import codec, keys
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.sorting import Sorted
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.tree import orphan_mark
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     table = state.inodes
     names, subdirs = (state.workspace.column("I", len(table)) for _ in range(2))
     parents = state.workspace.column("Q", len(table))

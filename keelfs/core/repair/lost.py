@@ -18,7 +18,7 @@ from keelfs.core.invariants.volumes import volume_inodes
 from keelfs.core.model import CHUNK_BYTES, DIRECTORY_SIZE, FIRST_COOKIE, ZEROS, Inode
 from keelfs.core.numbers import counter, next_free
 from keelfs.core.repair.entries import is_removed
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.tree import directory
 from keelfs.core.tree.inode_creation import new_inode
 
@@ -32,7 +32,7 @@ AHEAD: Final = 1 << 20
 _NAMES_MAX: Final = 100
 
 
-def remake(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def remake(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Recreate missing inodes, and correct the types of existing ones."""
     _retype(planned, state, notes)
     wanted = _named(state)  # number -> type, volume
@@ -52,7 +52,7 @@ def remake(planned: PlannedChanges, state: State, notes: Notes) -> None:
         notes.made(f"inode {ino} was created again; it belongs to root, so check its owner and mode")
 
 
-def _retype(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def _retype(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Correct types: an inode with entries is a directory; one with contents that is neither a directory nor a link is a
     file."""
     table = state.inodes
@@ -140,7 +140,7 @@ def blank(planned: PlannedChanges, ino: int, kind: int, volume: int, size: int) 
     return new_inode(ino, kind << 12 | permissions, 0, 0, volume, 0, now, 0, size=size)
 
 
-def name_again(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def name_again(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Give inodes without a name one in lost+found."""
     table = state.inodes
     named = state.workspace.column("B", len(table))

@@ -29,20 +29,20 @@ from keelfs.core.repair import (
     values,
     volumes,
 )
-from keelfs.core.repair.planned_changes import Change, Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChange, PlannedChanges, RepairNotes
 from keelfs.core.txn import ReadTxn
 
 
-class Plan(NamedTuple):
+class RepairPlan(NamedTuple):
     found: list[Violation]  # present violations
-    changes: list[Change]
+    changes: list[PlannedChange]
     losses: list[str]
     remarks: list[str]
     left: list[Violation]  # violations that would remain
 
 
 #: The stages in order, each with the numbers of the invariants that it repairs.
-STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, Notes], None]], ...]] = (
+STAGES: Final[tuple[tuple[frozenset[int], Callable[[PlannedChanges, State, RepairNotes], None]], ...]] = (
     (frozenset({1, 49, 50}), snapshots.repair),
     (frozenset({1}), values.repair),
     (frozenset({35}), trash.unlist),
@@ -70,9 +70,9 @@ LAST: Final = frozenset({44})
 ROUNDS_MAX: Final = 4 * len(STAGES)
 
 
-def plan(txn: ReadTxn, workspace: Workspace | None = None) -> Plan:
+def plan(txn: ReadTxn, workspace: Workspace | None = None) -> RepairPlan:
     """Compute the plan. `txn` is not changed, and must not change meanwhile."""
-    planned, notes = PlannedChanges(txn), Notes()
+    planned, notes = PlannedChanges(txn), RepairNotes()
     state = State(planned, workspace)
     found = left = list(violations(state))
     idle: set[int] = set()  # stages that changed nothing since the last change
@@ -90,4 +90,4 @@ def plan(txn: ReadTxn, workspace: Workspace | None = None) -> Plan:
         idle.clear()
         state = State(planned, workspace)
         left = list(violations(state))
-    return Plan(found, planned.changes(), notes.losses, notes.remarks, left)
+    return RepairPlan(found, planned.changes(), notes.losses, notes.remarks, left)

@@ -17,7 +17,7 @@ from keelfs.core.write_buffer import merge
 Pair = tuple[bytes, bytes]
 
 
-class Change(NamedTuple):
+class PlannedChange(NamedTuple):
     """The change of a key. None: the key does not exist."""
 
     key: bytes
@@ -25,7 +25,7 @@ class Change(NamedTuple):
     new: bytes | None
 
 
-class Notes:
+class RepairNotes:
     """What users must know besides the violations: what is lost, and what was moved."""
 
     def __init__(self) -> None:
@@ -80,8 +80,8 @@ class PlannedChanges:
     def store(self, inode: Inode) -> None:
         self.put(keys.inode(inode.ino), codec.encode_inode(inode))
 
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[PlannedChange]:
         """All differences from the state, in key order."""
         changed = sorted([pair for pairs in self._changed.values() for pair in pairs.items()])
-        found = [Change(key, self._below.get(key), new) for key, new in changed]
+        found = [PlannedChange(key, self._below.get(key), new) for key, new in changed]
         return [one for one in found if one.old != one.new]

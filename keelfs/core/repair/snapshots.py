@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from keelfs.core import codec, keys
 from keelfs.core.invariants import State
-from keelfs.core.invariants.snapshots import Recount
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.invariants.snapshots import SnapshotRecount
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.snapshots import history
 from keelfs.core.snapshots.catalog import ANYWHERE
 from keelfs.core.snapshots.history import Span
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
-    found = Recount(state)
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
+    found = SnapshotRecount(state)
     spans = {one for ino in found.broken for one in _containing(state, found, ino)}
     for name in sorted(found.living):
         one = found.records[name]
@@ -36,7 +36,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
         planned.delete(key)
 
 
-def _is_recorded(state: State, found: Recount, name_key: bytes) -> bool:
+def _is_recorded(state: State, found: SnapshotRecount, name_key: bytes) -> bool:
     return (keys.short_at(name_key, 1), codec.decode_counter(state.get(name_key) or b"")) in found.records
 
 
@@ -44,7 +44,7 @@ def _versions(ino: int) -> bytes:
     return keys.VERSION + ino.to_bytes(8)
 
 
-def _containing(state: State, found: Recount, ino: int) -> list[tuple[int, Span]]:
+def _containing(state: State, found: SnapshotRecount, ino: int) -> list[tuple[int, Span]]:
     """The snapshots that may read a saved version of an inode, each span with its volume."""
     past = found.history_of(ino)
     spans = [(past.volume, span) for span in past.spans] if past else []

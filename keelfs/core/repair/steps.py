@@ -13,13 +13,13 @@ from keelfs.core.entry import Repair
 from keelfs.core.errors import CorruptState
 from keelfs.core.model import Correction, KeyChange
 from keelfs.core.ops.repair import CHANGES_MAX, digest
-from keelfs.core.repair.planned_changes import Change
+from keelfs.core.repair.planned_changes import PlannedChange
 
 #: Limit per operation: well below the limits of log entries and messages.
 STEP_BYTES: Final = 2 << 20
 
 
-def steps(changes: Iterable[Change]) -> Iterator[Repair]:
+def steps(changes: Iterable[PlannedChange]) -> Iterator[Repair]:
     """The operations that apply `changes`."""
     made: list[KeyChange] = []
     corrections: list[Correction] = []
@@ -39,7 +39,7 @@ def steps(changes: Iterable[Change]) -> Iterator[Repair]:
         yield Repair(tuple(made), tuple(corrections))
 
 
-def _correction(change: Change) -> Correction | None:
+def _correction(change: PlannedChange) -> Correction | None:
     """The difference, if only the usage differs."""
     key, old, new = change
     if old is None or new is None:

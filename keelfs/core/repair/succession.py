@@ -8,10 +8,10 @@ from keelfs.core import codec, keys
 from keelfs.core.cluster import succession
 from keelfs.core.cluster.positions import decode
 from keelfs.core.invariants import State
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     time = state.get(keys.TIME)
     now_ns = codec.decode_counter(time) if time is not None else 0
     for key, value in list(state.pairs(keys.MIRRORED_BY)):

@@ -10,14 +10,14 @@ from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.invariants import State, removals
 from keelfs.core.invariants.trash import is_leaving
 from keelfs.core.model import NAME_MAX, Volume
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.tree import directory
 from keelfs.core.tree.trash import NAME, hour_name
 
 _HOUR: Final = re.compile(rb"\d{4,}-\d\d-\d\d-\d\d")
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     own: set[int] = set()
     for number, volume in state.volumes.items():
         if not volume.destroyed:
@@ -28,7 +28,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.store(inode._replace(flags=inode.flags & ~(TRASH | IMMUTABLE)))
 
 
-def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Repair I48. An entry whose record is lost is charged to its owner again, and stays until its hour expires."""
     found = removals.differences(state)
     for ino in found.flagged:
@@ -41,7 +41,7 @@ def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
             planned.put(key, value)
 
 
-def unlist(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def unlist(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Remove entries from the list of removed trees that are not removed trees. Later stages rely on that list."""
     for ino in state.detached:
         inode = planned.inode(ino)
@@ -50,7 +50,7 @@ def unlist(planned: PlannedChanges, state: State, notes: Notes) -> None:
                 planned.delete(keys.detached(number, ino))
 
 
-def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, own: set[int], notes: Notes) -> None:
+def _repair_volume(planned: PlannedChanges, number: int, volume: Volume, own: set[int], notes: RepairNotes) -> None:
     """Take the days from the settings, and the trash from the name `.trash` if that is valid."""
     value = planned.get(keys.ledger(number))
     if value is None:

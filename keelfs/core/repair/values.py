@@ -13,7 +13,7 @@ from keelfs.core import keys
 from keelfs.core.access import grant_table
 from keelfs.core.data import extents
 from keelfs.core.invariants import State
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 
 #: Nothing else in the state has this information: these stay as they are, for a repair with a backup.
 _IRREPLACEABLE: Final = (keys.VOLUME, keys.RAFT_GROUP)
@@ -37,7 +37,7 @@ _LOST: Final = {
 }
 
 
-def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     for key in state.damage:
         prefix = key[:1]
         if prefix in _IRREPLACEABLE or key in _IRREPLACEABLE_KEYS:
@@ -56,7 +56,7 @@ def repair(planned: PlannedChanges, state: State, notes: Notes) -> None:
             notes.lost(f"{_LOST[prefix]} could not be read ({_subject(key)})")
 
 
-def _repair_chunk(planned: PlannedChanges, key: bytes, value: bytes, notes: Notes) -> None:
+def _repair_chunk(planned: PlannedChanges, key: bytes, value: bytes, notes: RepairNotes) -> None:
     """Keep the complete records at the start."""
     whole = len(value) - (len(value) - 1) % extents.RECORD_BYTES
     kept = value[:whole] if value[:1] == extents.EMPTY else b""

@@ -11,14 +11,14 @@ from keelfs.core.errors import FsError
 from keelfs.core.invariants import State
 from keelfs.core.invariants.inode_table import DIRECTORY, NOWHERE
 from keelfs.core.invariants.volumes import volume_bytes, volume_inodes
-from keelfs.core.model import ORIGIN_SHIFT, Settings, Usage, Volume
+from keelfs.core.model import ORIGIN_SHIFT, StateSettings, Usage, Volume
 from keelfs.core.numbers import counter
 from keelfs.core.repair.lost import blank
-from keelfs.core.repair.planned_changes import Notes, PlannedChanges
+from keelfs.core.repair.planned_changes import PlannedChanges, RepairNotes
 from keelfs.core.settings import parse_settings
 
 
-def repair_roots(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def repair_roots(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     for key, _ in state.pairs(keys.VOLUME_NAME):
         planned.delete(key)
     for number, volume in state.volumes.items():
@@ -34,7 +34,7 @@ def repair_roots(planned: PlannedChanges, state: State, notes: Notes) -> None:
         planned.store(root._replace(volume=number, parent=0, nlink=max(root.nlink, 2)))
 
 
-def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def recount(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Recount the ledgers. A removed file whose volume does not exist is assigned to another volume, which reaps it."""
     table = state.inodes
     strays = [row for row, volume in enumerate(table.volume) if volume not in state.volumes and not table.nlink[row]]
@@ -54,7 +54,7 @@ def recount(planned: PlannedChanges, state: State, notes: Notes) -> None:
         planned.put(keys.ledger(number), codec.encode_ledger(Ledger(Usage(charged[number], counted[number]), settings)))
 
 
-def release(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def release(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """End all quarantines."""
     for key, _ in list(state.pairs(keys.QUARANTINE)):
         planned.delete(key)
@@ -63,14 +63,14 @@ def release(planned: PlannedChanges, state: State, notes: Notes) -> None:
             notes.made(f"volume {volume.name!r} is writable again")
 
 
-def _settings(volume: Volume) -> Settings:
+def _settings(volume: Volume) -> StateSettings:
     try:
         return parse_settings(volume.settings_json)
     except FsError:
-        return Settings(0, 0, 4096)
+        return StateSettings(0, 0, 4096)
 
 
-def raise_counters(planned: PlannedChanges, state: State, notes: Notes) -> None:
+def raise_counters(planned: PlannedChanges, state: State, notes: RepairNotes) -> None:
     """Raise the counters above every number in use. Caches may still have deleted slices with higher numbers, so these are
     skipped too. Slices from a dump have an origin, and do not count."""
     slices = [keys.number_at(key) for key, _ in state.pairs(keys.DELETE_QUEUE)]

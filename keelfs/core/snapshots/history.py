@@ -59,7 +59,7 @@ class History(NamedTuple):
         return any(span.directory == ANYWHERE for span in self.spans)
 
 
-class Saved(NamedTuple):
+class SavedVersion(NamedTuple):
     """A version of a key. `value` None: the key did not exist."""
 
     volume: int
@@ -86,15 +86,15 @@ def newest_of(value: bytes) -> int:
     return int(_HISTORY.unpack_from(value)[2]) if len(value) > _HISTORY.size else decode(value).newest
 
 
-def encode_saved(one: Saved) -> bytes:
+def encode_saved(one: SavedVersion) -> bytes:
     return _SAVED.pack(codec.VERSION, one.volume, one.value is not None) + (one.value or b"")
 
 
-def decode_saved(value: bytes) -> Saved:
+def decode_saved(value: bytes) -> SavedVersion:
     if len(value) < _SAVED.size or value[0] != codec.VERSION:
         raise CorruptState("not a saved version")
     _, volume, existed = _SAVED.unpack_from(value)
-    return Saved(volume, value[_SAVED.size :] if existed else None)
+    return SavedVersion(volume, value[_SAVED.size :] if existed else None)
 
 
 def saved_value(value: bytes) -> bytes | None:
@@ -140,7 +140,7 @@ def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] |
     return next(txn.scan(after[:-8], after), None)
 
 
-def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, Saved] | None:
+def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, SavedVersion] | None:
     """The same, decoded: the number under which the version is saved, and the version."""
     found = find_version(txn, key, number)
     return None if found is None else (keys.of_version(found[0])[1], decode_saved(found[1]))
@@ -193,7 +193,7 @@ def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
     txn.put(keys.changed(number, key), codec.encode_count(volume))
 
 
-def save(txn: WriteTxn, key: bytes, number: int, version: Saved) -> None:
+def save(txn: WriteTxn, key: bytes, number: int, version: SavedVersion) -> None:
     """The caller charges the snapshot, and gives the version its slices and ACLs."""
     txn.put(keys.version(key, number), encode_saved(version))
     note_change(txn, version.volume, key, number)

@@ -26,7 +26,7 @@ from keelfs.core.inode import acl_store, ancestors
 from keelfs.core.model import Inode, Usage
 from keelfs.core.snapshots import catalog, history
 from keelfs.core.snapshots.catalog import ANYWHERE, LEFT_OUT, Scope, marks
-from keelfs.core.snapshots.history import History, Saved, Span
+from keelfs.core.snapshots.history import History, SavedVersion, Span
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 from keelfs.core.write_buffer import merge
@@ -215,7 +215,7 @@ class Preserver:
                 self._own_slices(old)
 
     def _save(self, key: bytes, value: bytes | None, of: History) -> None:
-        history.save(self._txn, key, of.newest, Saved(of.volume, value))
+        history.save(self._txn, key, of.newest, SavedVersion(of.volume, value))
         charged = self._charges.get((of.volume, of.newest), budgets.NOTHING)
         self._charges[of.volume, of.newest] = budgets.plus(charged, history.weight(key, value))
 

@@ -17,7 +17,7 @@ from keelfs.core.entry import Result
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import acl_store
 from keelfs.core.snapshots import catalog, history
-from keelfs.core.snapshots.history import History, Saved
+from keelfs.core.snapshots.history import History, SavedVersion
 from keelfs.core.space import budgets
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -113,7 +113,7 @@ class _Removal:
             if found.newest == self._number:
                 history.store(txn, ino, found, self._back_to(key, found, older[-1]) if older else None)
 
-    def _move(self, key: bytes, version: Saved, heir: int) -> None:
+    def _move(self, key: bytes, version: SavedVersion, heir: int) -> None:
         """Give a version to `heir` (0: none) if that snapshot reads it, having no earlier one. Otherwise drop it."""
         txn, weight = self._txn, history.weight(key, version.value)
         read = history.version_for(txn, key, heir) if heir else None

@@ -31,13 +31,13 @@ from itertools import islice
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import Names
+from keelfs.core.codec import ChargedNames
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import links_of
 from keelfs.core.inode.inode_flags import TRASHED, UNOWNED
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
-from keelfs.core.model import Inode, Settings
+from keelfs.core.model import Inode, StateSettings
 from keelfs.core.space import budgets
 from keelfs.core.space.accounts import BYTES_MAX, Account, OpenAccounts, add
 from keelfs.core.space.removals import Removals
@@ -55,7 +55,7 @@ def _require_countable(root: Account, more: Cost) -> None:
         raise FsError(errno.ENOSPC, f"a volume's directories hold at most {BYTES_MAX} bytes; a file counts in each that has it")
 
 
-def _missing(links: Mapping[int, Names], size: int) -> list[tuple[int, Cost]]:
+def _missing(links: Mapping[int, ChargedNames], size: int) -> list[tuple[int, Cost]]:
     """What each of these directories has not been charged yet for a file of `size` bytes."""
     return [(parent, Cost(size - names.bytes, 0, 0)) for parent, names in links.items() if names.bytes != size]
 
@@ -74,7 +74,7 @@ class UsageAccounting:
 
     # deciding
 
-    def settings(self, volume: int) -> Settings:
+    def settings(self, volume: int) -> StateSettings:
         return self.accounts.volume(volume).settings
 
     def require_new_inode(self, inode: Inode, parent: int) -> None:
@@ -312,9 +312,9 @@ class UsageAccounting:
         self._charge_links(inode, links)
         return last
 
-    def _within_reach(self, ino: int, after: int) -> tuple[dict[int, Names], int]:
+    def _within_reach(self, ino: int, after: int) -> tuple[dict[int, ChargedNames], int]:
         """As many directories of a file as one walk reaches, from the one behind `after`; and the last, if more follow."""
-        known: dict[int, Names] = {}
+        known: dict[int, ChargedNames] = {}
 
         def starts() -> Iterator[int]:
             for parent, names in links_of(self._txn, ino, after):
@@ -324,7 +324,7 @@ class UsageAccounting:
         links = {parent: known[parent] for parent, _ in ancestors.climb(starts(), self.accounts.parent_of)}
         return links, max(links) if len(known) > len(links) else 0
 
-    def _charge_links(self, inode: Inode, links: Mapping[int, Names]) -> None:
+    def _charge_links(self, inode: Inode, links: Mapping[int, ChargedNames]) -> None:
         size = bytes_of(inode)
         missing = _missing(links, size)
         self.add_to_directories(missing)

@@ -16,7 +16,7 @@ from keelfs.core.codec import KeptAccount
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.usage import Cost, exceeds_soft
-from keelfs.core.model import Inode, Limits, Settings, Usage
+from keelfs.core.model import Inode, Limits, StateSettings, Usage
 from keelfs.core.space import budgets
 from keelfs.core.txn import WriteTxn
 
@@ -65,7 +65,7 @@ class VolumeAccount:
 
     __slots__ = ("bytes", "changed", "inodes", "settings")
 
-    def __init__(self, fields: tuple[int, int, Settings], changed: bool = False) -> None:
+    def __init__(self, fields: tuple[int, int, StateSettings], changed: bool = False) -> None:
         self.bytes, self.inodes, self.settings = fields
         self.changed = changed
 
@@ -176,10 +176,10 @@ class OpenAccounts:
 
     # volumes, limits and heights
 
-    def open_volume(self, number: int, settings: Settings) -> None:
+    def open_volume(self, number: int, settings: StateSettings) -> None:
         self._volumes[number] = VolumeAccount((0, 0, settings), changed=True)
 
-    def set_settings(self, number: int, settings: Settings) -> None:
+    def set_settings(self, number: int, settings: StateSettings) -> None:
         """Change the settings. Readers of the state see them at once."""
         volume = self.volume(number)
         volume.settings = settings

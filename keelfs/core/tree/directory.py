@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import Names
+from keelfs.core.codec import ChargedNames
 from keelfs.core.context import Context, load_for
 from keelfs.core.entry import Cred
 from keelfs.core.errors import CorruptState, FsError
@@ -206,10 +206,10 @@ def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
     return Cost(names.bytes if names.number == 1 else 0, 1)
 
 
-def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> Names:
+def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> ChargedNames:
     """Without a record: no names, and the bytes that the first one costs."""
     value = txn.get(keys.link(inode.ino, parent))
-    return Names(0, bytes_of(inode)) if value is None else codec.decode_names(value)
+    return ChargedNames(0, bytes_of(inode)) if value is None else codec.decode_names(value)
 
 
 def _count_link(txn: WriteTxn, inode: Inode, parent: int, change: int) -> None:

@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 from keelfs.core import codec, keys
-from keelfs.core.codec import Load
+from keelfs.core.codec import LoadRecord
 from keelfs.core.context import Context
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
@@ -27,7 +27,7 @@ REMOVED: Final = re.compile(rb"\d{1,20}-(\d+)-.+", re.DOTALL)
 _DIR: Final = 4
 
 
-def fit(txn: WriteTxn, ctx: Context, progress: Load, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
+def fit(txn: WriteTxn, ctx: Context, progress: LoadRecord, parent: Inode, node: LoadedNode, ino: int) -> LoadedNode:
     """The node with the name and flags that it gets in this volume. `parent` or `node` has the flag TRASH. EINVAL if the node
     cannot be in a trash."""
     is_dir = node.mode >> 12 == _DIR
@@ -66,7 +66,7 @@ def _open(txn: WriteTxn, volume: int, ino: int, days: int) -> None:
     txn.put(keys.trash(volume), codec.encode_trash(ino, days))
 
 
-def _removed(txn: WriteTxn, progress: Load, node: LoadedNode, ino: int) -> LoadedNode:
+def _removed(txn: WriteTxn, progress: LoadRecord, node: LoadedNode, ino: int) -> LoadedNode:
     """A removed file or directory: its name contains inode numbers, which are replaced."""
     if REMOVED.fullmatch(node.name) is None:
         raise FsError(errno.EINVAL, f"the dump's trash has something with the name {node.name!r}")

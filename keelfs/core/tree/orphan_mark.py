@@ -19,7 +19,7 @@ _LEVELS: Final = DEPTH_MAX + 1  # the root, and the deepest directory that a gra
 _LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
 
 
-class Mark(NamedTuple):
+class OrphanMark(NamedTuple):
     """`unnamed`: made by O_TMPFILE. `above`: directories, upwards."""
 
     unnamed: bool
@@ -31,9 +31,9 @@ def encode(above: Sequence[int] = (), *, unnamed: bool = False) -> bytes:
     return _HEADS[unnamed] + _LAYOUTS[len(kept)].pack(*kept)
 
 
-def decode(value: bytes) -> Mark:
+def decode(value: bytes) -> OrphanMark:
     """Raises CorruptState."""
     count, start = divmod(len(value), 8)
     if value[:start] not in _HEADS or count > _LEVELS:
         raise CorruptState("not an orphan's mark")
-    return Mark(value[:start] == _HEADS[True], _LAYOUTS[count].unpack_from(value, start))
+    return OrphanMark(value[:start] == _HEADS[True], _LAYOUTS[count].unpack_from(value, start))

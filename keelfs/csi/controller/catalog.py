@@ -1,6 +1,6 @@
 """The controller's records, in `.csi` in the directory of a class. Only root can enter it, and no claim contains it.
 
-    .csi/volumes/NAME                 an entry: a directory with a Record as an extended attribute
+    .csi/volumes/NAME                 an entry: a directory with a CatalogRecord as an extended attribute
     .csi/volumes/NAME/data            the claim's directory, until it is complete and moves to its path
     .csi/snapshots/NAME               the entry of the snapshot NAME of a claim's directory
     .csi/snapshots/NAME/reader-NAME   an empty directory for each read-only claim that mounts the snapshot
@@ -21,8 +21,8 @@ from grpc import StatusCode
 from pydantic import BaseModel, Field, ValidationError
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
-from keelfs.csi.controller.tree import GONE, Tree
+from keelfs.csi.controller.handles import CATALOG, CsiHandle, HandleKind, joined
+from keelfs.csi.controller.tree import GONE, ControllerTree
 from keelfs.csi.parameters import SNAPSHOTS, in_snapshot
 from keelfs.csi.serving import CsiError, code_of
 from keelfs.metaserver.activity.claims import MARK
@@ -43,7 +43,7 @@ _READER: Final = "reader-"
 _RECORD: Final = b"trusted.keelfs.record"
 
 
-class Record(BaseModel, frozen=True):
+class CatalogRecord(BaseModel, frozen=True):
     """What was asked for. It never changes. Unknown fields are ignored, so a later release can add some."""
 
     name: str  # as the caller gave it
@@ -56,9 +56,9 @@ class Record(BaseModel, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class CatalogEntry:
-    handle: Handle
+    handle: CsiHandle
     ino: int
-    record: Record
+    record: CatalogRecord
 
     @property
     def path(self) -> str:
@@ -71,27 +71,27 @@ class CatalogEntry:
         return in_snapshot(self.record.path)
 
     @property
-    def origin(self) -> Handle | None:
+    def origin(self) -> CsiHandle | None:
         """The snapshot that this claim mounts."""
-        return Handle.parse(self.record.source, HandleKind.SNAPSHOT) if self.is_in_snapshot else None
+        return CsiHandle.parse(self.record.source, HandleKind.SNAPSHOT) if self.is_in_snapshot else None
 
 
-async def read(tree: Tree, handle: Handle) -> CatalogEntry | None:
+async def read(tree: ControllerTree, handle: CsiHandle) -> CatalogEntry | None:
     ino = await tree.find(handle.entry)
     text = await tree.xattr(ino, _RECORD) if ino else b""
     try:
-        return CatalogEntry(handle, ino, Record.model_validate_json(text)) if text else None
+        return CatalogEntry(handle, ino, CatalogRecord.model_validate_json(text)) if text else None
     except ValidationError:
         raise CsiError(StatusCode.FAILED_PRECONDITION, f"the record of {handle} is damaged; remove {handle.entry}") from None
 
 
-async def snapshot_of(tree: Tree, entry: CatalogEntry) -> pb.SnapshotInfo | None:
+async def snapshot_of(tree: ControllerTree, entry: CatalogEntry) -> pb.SnapshotInfo | None:
     """The snapshot that has the entry's data, if any."""
     directory, _, name = entry.path.rpartition(f"/{SNAPSHOTS}/")
     return await tree.snapshot(directory, name) if entry.is_in_snapshot else None
 
 
-async def data_of(tree: Tree, entry: CatalogEntry) -> int:
+async def data_of(tree: ControllerTree, entry: CatalogEntry) -> int:
     """The inode of the entry's directory; 0 if its path leads to nothing, or to a directory that was not made for it."""
     if entry.is_in_snapshot:
         is_unfinished = entry.handle.kind is HandleKind.VOLUME and not await tree.xattr(entry.ino, MADE)
@@ -104,13 +104,13 @@ async def data_of(tree: Tree, entry: CatalogEntry) -> int:
     return ino if is_own else 0
 
 
-async def size_of(tree: Tree, entry: CatalogEntry, ino: int) -> int:
+async def size_of(tree: ControllerTree, entry: CatalogEntry, ino: int) -> int:
     """The bytes of the entry's data, which has this inode."""
     found = await snapshot_of(tree, entry)
     return found.size if found else (await tree.account(ino)).bytes_used
 
 
-async def existing(tree: Tree | None, handle: Handle) -> tuple[CatalogEntry, int]:
+async def existing(tree: ControllerTree | None, handle: CsiHandle) -> tuple[CatalogEntry, int]:
     """An entry and the inode of its data. Raises CsiError (NOT_FOUND)."""
     entry = tree and await read(tree, handle)
     ino = await data_of(tree, entry) if tree and entry and not await tree.xattr(entry.ino, DELETED) else 0
@@ -126,7 +126,7 @@ def not_found(text: str, kind: HandleKind) -> CsiError:
 
 
 @contextlib.asynccontextmanager
-async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[CatalogEntry]:
+async def entered(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> AsyncIterator[CatalogEntry]:
     """The entry with this record, created if necessary. A caller does not repeat a refused call, so a refusal removes an
     unfinished entry. Raises CsiError (ALREADY_EXISTS) if the name has another record."""
     entry = await read(tree, handle)
@@ -140,7 +140,7 @@ async def entered(tree: Tree, handle: Handle, record: Record) -> AsyncIterator[C
         raise
 
 
-async def add_reader(tree: Tree, claim: CatalogEntry, snapshot: Handle) -> None:
+async def add_reader(tree: ControllerTree, claim: CatalogEntry, snapshot: CsiHandle) -> None:
     """Keep the snapshot until the claim is erased. Raises CsiError (NOT_FOUND)."""
     entry, _ = await existing(tree, snapshot)
     await tree.directory(entry.ino, _READER + claim.handle.name, 0o700)
@@ -148,7 +148,7 @@ async def add_reader(tree: Tree, claim: CatalogEntry, snapshot: Handle) -> None:
     await tree.set_xattr(claim.ino, MADE, b"0")
 
 
-async def erase(tree: Tree, handle: Handle) -> None:
+async def erase(tree: ControllerTree, handle: CsiHandle) -> None:
     """Remove an entry and its data, in whatever state they are. A snapshot stays until its last reader is erased."""
     if (entry := await read(tree, handle)) is None:
         await _remove(tree, handle.entry)
@@ -166,18 +166,18 @@ async def erase(tree: Tree, handle: Handle) -> None:
     await _remove(tree, handle.entry, skip_trash=entry.record.skip_trash)
 
 
-async def _remove_reader(tree: Tree, snapshot: Handle, claim: Handle) -> None:
+async def _remove_reader(tree: ControllerTree, snapshot: CsiHandle, claim: CsiHandle) -> None:
     await _remove(tree, joined(snapshot.entry, _READER + claim.name))
     if (entry := await read(tree, snapshot)) and await tree.xattr(entry.ino, DELETED):
         await erase(tree, snapshot)
 
 
-async def _remove(tree: Tree, path: str, *, skip_trash: bool = True) -> None:
+async def _remove(tree: ControllerTree, path: str, *, skip_trash: bool = True) -> None:
     if ino := await tree.find(path):
         await tree.remove(path, ino, skip_trash=skip_trash)
 
 
-async def parents(tree: Tree, path: str) -> int:
+async def parents(tree: ControllerTree, path: str) -> int:
     """Create the directories of a path; returns the last. Raises CsiError if that would be inside a claim."""
     ino = tree.root
     await _require_no_claim(tree, ino, path)
@@ -187,13 +187,13 @@ async def parents(tree: Tree, path: str) -> int:
     return ino
 
 
-async def _require_no_claim(tree: Tree, ino: int, path: str) -> None:
+async def _require_no_claim(tree: ControllerTree, ino: int, path: str) -> None:
     if await tree.xattr(ino, MARK):
         why = f"/{path} lies in the directory of another claim; give each class its own directory"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
-async def _create(tree: Tree, handle: Handle, record: Record) -> CatalogEntry:
+async def _create(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> CatalogEntry:
     await tree.set_xattr(await parents(tree, handle.entry), _RECORD, record.model_dump_json().encode(), once=True)
     entry = await read(tree, handle)  # another controller may have been faster
     if entry is None or entry.record != record:
@@ -201,7 +201,7 @@ async def _create(tree: Tree, handle: Handle, record: Record) -> CatalogEntry:
     return entry
 
 
-async def _undo(tree: Tree, handle: Handle, record: Record) -> None:
+async def _undo(tree: ControllerTree, handle: CsiHandle, record: CatalogRecord) -> None:
     entry = await read(tree, handle)
     if entry is None or (entry.record == record and not await data_of(tree, entry)):
         if entry is not None and entry.origin is not None:
@@ -209,5 +209,5 @@ async def _undo(tree: Tree, handle: Handle, record: Record) -> None:
         await _remove(tree, handle.entry)
 
 
-def _taken(handle: Handle) -> CsiError:
+def _taken(handle: CsiHandle) -> CsiError:
     return CsiError(StatusCode.ALREADY_EXISTS, f"{handle} exists with another source or other parameters; use another name")

@@ -34,7 +34,7 @@ class HandleKind(enum.StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Handle:
+class CsiHandle:
     volume: str  # of KeelFS
     directory: str  # of the class
     kind: HandleKind
@@ -49,14 +49,14 @@ class Handle:
         return cls(found[1], found[2].lstrip("/"), kind, found[4])
 
     @staticmethod
-    def of_volume(name: str, parameters: ClassParameters) -> Handle:
+    def of_volume(name: str, parameters: ClassParameters) -> CsiHandle:
         """Raises CsiError."""
         plain = _plain(name)
-        return _checked(Handle(parameters.volume or _OWN + plain, parameters.directory, HandleKind.VOLUME, plain))
+        return _checked(CsiHandle(parameters.volume or _OWN + plain, parameters.directory, HandleKind.VOLUME, plain))
 
-    def snapshot(self, name: str) -> Handle:
+    def snapshot(self, name: str) -> CsiHandle:
         """Of a snapshot of this volume. Raises CsiError."""
-        return _checked(Handle(self.volume, self.directory, HandleKind.SNAPSHOT, _plain(name)))
+        return _checked(CsiHandle(self.volume, self.directory, HandleKind.SNAPSHOT, _plain(name)))
 
     def __str__(self) -> str:
         return f"{joined(self.volume, self.directory)}{self.kind}{self.name}"
@@ -75,7 +75,7 @@ def joined(*parts: str) -> str:
     return "/".join(filter(None, parts))
 
 
-def _checked(handle: Handle) -> Handle:
+def _checked(handle: CsiHandle) -> CsiHandle:
     if not _fits(str(handle)):
         why = f"the ID {handle} would be longer than {_BYTES_MAX} bytes; use a class with a shorter directory"
         raise CsiError(StatusCode.INVALID_ARGUMENT, why)

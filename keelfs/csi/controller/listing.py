@@ -15,8 +15,8 @@ from grpc import StatusCode
 from keelfs.core.access import grant
 from keelfs.core.tree import trash
 from keelfs.csi.controller import snapshots
-from keelfs.csi.controller.handles import CATALOG, Handle, HandleKind, joined
-from keelfs.csi.controller.tree import Tree, admin_of, opened
+from keelfs.csi.controller.handles import CATALOG, CsiHandle, HandleKind, joined
+from keelfs.csi.controller.tree import ControllerTree, admin_of, opened
 from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import MARK
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 ENTRIES_MAX: Final = 10_000
 
 
-async def one(secret: Secret, handle: Handle) -> list[csi.Snapshot]:
+async def one(secret: Secret, handle: CsiHandle) -> list[csi.Snapshot]:
     """Empty if the snapshot does not exist. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         return await _existing(tree, [handle]) if tree else []
@@ -55,7 +55,7 @@ def _granted(admin: AdminClient) -> set[tuple[str, str]]:
     return {(own.volume, os.fsdecode(own.path)) for own in grants if own.role is grant.Role.MOUNT}
 
 
-async def _search(tree: Tree) -> list[Handle]:
+async def _search(tree: ControllerTree) -> list[CsiHandle]:
     """The entries of all catalogs outside the claims and the trash."""
     handles, directories, count = [], [(tree.top, tree.root)], 0
     for path, ino in directories:
@@ -67,13 +67,13 @@ async def _search(tree: Tree) -> list[Handle]:
                 why = f"volume {tree.volume} has more than {ENTRIES_MAX} entries outside its claims; ask for one snapshot_id"
                 raise CsiError(StatusCode.FAILED_PRECONDITION, why)
             if is_catalog:
-                handles.append(Handle.parse(f"{tree.volume}{directory}{HandleKind.SNAPSHOT}{name}", HandleKind.SNAPSHOT))
+                handles.append(CsiHandle.parse(f"{tree.volume}{directory}{HandleKind.SNAPSHOT}{name}", HandleKind.SNAPSHOT))
             elif child and joined(path, name) != os.fsdecode(trash.NAME):
                 directories.append((joined(path, name), child))
     return [handle for handle in handles if handle]
 
 
-async def _existing(tree: Tree, handles: list[Handle]) -> list[csi.Snapshot]:
+async def _existing(tree: ControllerTree, handles: list[CsiHandle]) -> list[csi.Snapshot]:
     found = []
     for handle in handles:
         try:

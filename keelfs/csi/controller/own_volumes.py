@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.admin_client import AdminClient
-    from keelfs.csi.controller.handles import Handle
+    from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.secret import Secret
     from keelfs.protos import admin_pb2
 
@@ -48,13 +48,13 @@ async def create(secret: Secret, wanted: volumes.VolumeRequest) -> volumes.Creat
     return await volumes.create(secret, wanted)
 
 
-async def delete(secret: Secret, handle: Handle) -> None:
+async def delete(secret: Secret, handle: CsiHandle) -> None:
     """Destroy the volume and its objects. A missing one is no error. Raises ClientError."""
     if await _is_own(secret, handle):
         await _in_thread(secret, lambda admin: _destroy(admin, secret, handle.volume))
 
 
-async def _is_own(secret: Secret, handle: Handle) -> bool:
+async def _is_own(secret: Secret, handle: CsiHandle) -> bool:
     async with opened(secret, handle.volume, "") as tree:
         return tree is None or bool(await catalog.read(tree, handle)) or await tree.first_names(tree.root) <= {CATALOG.encode()}
 

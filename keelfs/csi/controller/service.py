@@ -13,8 +13,8 @@ from grpc import StatusCode
 
 from keelfs.csi import names
 from keelfs.csi.controller import catalog, listing, own_volumes, snapshots, volumes
-from keelfs.csi.controller.handles import Handle, HandleKind, joined
-from keelfs.csi.controller.shares import Shares
+from keelfs.csi.controller.handles import CsiHandle, HandleKind, joined
+from keelfs.csi.controller.shares import TenantShares
 from keelfs.csi.controller.tree import opened
 from keelfs.csi.parameters import ClassParameters, Strings
 from keelfs.csi.secret import Secret
@@ -48,12 +48,12 @@ class Controller(csi_pb2_grpc.ControllerServicer):
 
     def __init__(self) -> None:
         self._operations = OneAtATime()
-        self._shares = Shares()
+        self._shares = TenantShares()
 
     async def close(self) -> None:
         await self._operations.close()
 
-    async def _run(self, handle: Handle, secret: Secret, operation: Callable[[], Awaitable[T]], namespace: str = "") -> T:
+    async def _run(self, handle: CsiHandle, secret: Secret, operation: Callable[[], Awaitable[T]], namespace: str = "") -> T:
         """Only a call that creates something names its namespace. The others have one share for each class's directory."""
         tenant = secret.servers, namespace or (handle.volume, handle.directory)
         return await self._operations.run(str(handle), lambda: self._shares.run(tenant, operation))
@@ -80,7 +80,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
 
     async def DeleteVolume(self, request: csi.DeleteVolumeRequest, context: object) -> csi.DeleteVolumeResponse:
         require(request, "volume_id")
-        if handle := Handle.parse(request.volume_id, HandleKind.VOLUME):
+        if handle := CsiHandle.parse(request.volume_id, HandleKind.VOLUME):
             secret, delete = Secret.parse(request.secrets), own_volumes.delete if handle.has_own_volume else volumes.delete
             await self._run(handle, secret, lambda: delete(secret, handle))
         return csi.DeleteVolumeResponse()
@@ -122,7 +122,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
 
     async def DeleteSnapshot(self, request: csi.DeleteSnapshotRequest, context: object) -> csi.DeleteSnapshotResponse:
         require(request, "snapshot_id")
-        if handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
+        if handle := CsiHandle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
             secret = _secret(request.secrets, _DELETION_SECRET)
             await self._run(handle, secret, lambda: volumes.delete(secret, handle))
         return csi.DeleteSnapshotResponse()
@@ -136,12 +136,12 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         """A token is the ID with which the next page begins."""
         if request.max_entries < 0:
             raise CsiError(StatusCode.INVALID_ARGUMENT, "max_entries is negative")
-        if request.starting_token and not Handle.parse(request.starting_token, HandleKind.SNAPSHOT):
+        if request.starting_token and not CsiHandle.parse(request.starting_token, HandleKind.SNAPSHOT):
             raise CsiError(StatusCode.ABORTED, "this driver has not issued the starting_token; list again without one")
         secret, found = _secret(request.secrets, _LIST_SECRET), []
         if not request.snapshot_id:
             found = await self._shares.run(secret.servers, lambda: listing.every(secret))
-        elif handle := Handle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
+        elif handle := CsiHandle.parse(request.snapshot_id, HandleKind.SNAPSHOT):
             found = await self._shares.run(
                 (secret.servers, (handle.volume, handle.directory)), lambda: listing.one(secret, handle)
             )
@@ -164,7 +164,7 @@ def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     if request.mutable_parameters:
         raise CsiError(StatusCode.INVALID_ARGUMENT, "KeelFS has no mutable parameters; remove volumeAttributesClassName")
     given = ClassParameters.parse(request.parameters)
-    handle = Handle.of_volume(request.name, given)
+    handle = CsiHandle.of_volume(request.name, given)
     source = _source(request.volume_content_source, handle) if request.HasField("volume_content_source") else None
     path = volumes.path_for(handle, given, request.parameters)
     parts = [request.parameters.get(key, "")[:253] for key in (names.CLAIM_NAMESPACE, names.CLAIM_NAME)]
@@ -173,7 +173,7 @@ def _volume_request(request: csi.CreateVolumeRequest) -> volumes.VolumeRequest:
     return volumes.VolumeRequest(request.name, handle, given, path, _capacity(request.capacity_range), source, claim, read_only)
 
 
-def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:
+def _source(given: csi.VolumeContentSource, target: CsiHandle) -> CsiHandle:
     text, kind = (
         (given.volume.volume_id, HandleKind.VOLUME)
         if given.HasField("volume")
@@ -190,8 +190,8 @@ def _source(given: csi.VolumeContentSource, target: Handle) -> Handle:
     return source
 
 
-def _handle(text: str, kind: HandleKind) -> Handle:
-    if (handle := Handle.parse(text, kind)) is None:
+def _handle(text: str, kind: HandleKind) -> CsiHandle:
+    if (handle := CsiHandle.parse(text, kind)) is None:
         raise catalog.not_found(text, kind)
     return handle
 

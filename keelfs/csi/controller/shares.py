@@ -27,7 +27,7 @@ class _Share:
     admitted: int = 0  # running or waiting
 
 
-class Shares:
+class TenantShares:
     def __init__(self) -> None:
         self._by_tenant: dict[Hashable, _Share] = {}
 

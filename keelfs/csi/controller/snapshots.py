@@ -8,19 +8,19 @@ from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import CatalogEntry, Record
+from keelfs.csi.controller.catalog import CatalogEntry, CatalogRecord
 from keelfs.csi.controller.handles import joined
-from keelfs.csi.controller.tree import Tree, opened
+from keelfs.csi.controller.tree import ControllerTree, opened
 from keelfs.csi.parameters import SNAPSHOTS
 from keelfs.csi.serving import CsiError, code_of
 from keelfs.protos import csi_pb2 as csi
 
 if TYPE_CHECKING:
-    from keelfs.csi.controller.handles import Handle
+    from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.secret import Secret
 
 
-async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
+async def create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
     """Raises ClientError, with a code that tells the snapshotter whether the snapshot may exist.
 
     After RESOURCE_EXHAUSTED, UNAVAILABLE or ABORTED, the snapshotter lets nobody delete the VolumeSnapshot. After any other
@@ -33,7 +33,7 @@ async def create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
         raise
 
 
-async def _create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
+async def _create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
     handle = source.snapshot(name)
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is None:
@@ -51,7 +51,7 @@ async def _create(secret: Secret, source: Handle, name: str) -> csi.Snapshot:
                 raise CsiError(StatusCode.UNAVAILABLE, f"{handle} exists, but is not ready: {error}") from error
 
 
-async def get(secret: Secret, handle: Handle) -> csi.Snapshot:
+async def get(secret: Secret, handle: CsiHandle) -> csi.Snapshot:
     """Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is None:
@@ -59,16 +59,16 @@ async def get(secret: Secret, handle: Handle) -> csi.Snapshot:
         return await described(tree, handle)
 
 
-async def _record(tree: Tree, source: Handle, name: str) -> Record:
+async def _record(tree: ControllerTree, source: CsiHandle, name: str) -> CatalogRecord:
     claim, ino = await catalog.existing(tree, source)
     if claim.origin is not None:
         why = f"the claim mounts the snapshot {claim.origin}, and never changes; use that snapshot, or clone the claim"
         raise CsiError(StatusCode.INVALID_ARGUMENT, why)
     path, quota = joined(claim.record.path, SNAPSHOTS, source.snapshot(name).name), (await tree.account(ino)).limits.bytes
-    return Record(name=name, source=str(source), path=path, skip_trash=True, capacity=quota)
+    return CatalogRecord(name=name, source=str(source), path=path, skip_trash=True, capacity=quota)
 
 
-async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
+async def _create_once(tree: ControllerTree, entry: CatalogEntry, source: CsiHandle) -> int:
     """Create the entry's snapshot unless it exists; returns its number."""
     if found := await catalog.snapshot_of(tree, entry):
         return found.number
@@ -80,7 +80,7 @@ async def _create_once(tree: Tree, entry: CatalogEntry, source: Handle) -> int:
     raise CsiError(StatusCode.FAILED_PRECONDITION, f"the claim has a file or directory named {SNAPSHOTS} at its top; rename it")
 
 
-async def described(tree: Tree, handle: Handle) -> csi.Snapshot:
+async def described(tree: ControllerTree, handle: CsiHandle) -> csi.Snapshot:
     """Describe a snapshot. Raises ClientError.
 
     Its size is that of its claim. Tools request exactly this size for a restore, and the size of the data would give them a

@@ -21,7 +21,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.snapshots import Snapshots
 from keelfs.config.target import admin_address
 from keelfs.core.entry import RENAME_NOREPLACE, XATTR_CREATE, SetAttrValid
@@ -58,7 +58,7 @@ _REFUSALS: Final = {
 }
 
 
-class Tree:
+class ControllerTree:
     """Every method raises ClientError. With the code UNAVAILABLE, a change may have taken effect."""
 
     def __init__(self, session: MetaClient, admin: AdminClient) -> None:
@@ -212,10 +212,10 @@ def _admin(secret: Secret, files: ClientTlsFiles | None) -> contextlib.closing[A
 
 
 @contextlib.asynccontextmanager
-async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | None]:
+async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[ControllerTree | None]:
     """None if the volume or the directory does not exist. Raises ClientError."""
     with secret.files() as files, _admin(secret, files) as admin:
-        session = await _attached(secret, volume, top, Access(files.context() if files else None, secret.insecure))
+        session = await _attached(secret, volume, top, ConnectionSecurity(files.context() if files else None, secret.insecure))
         if session is None:
             yield None
             return
@@ -223,12 +223,12 @@ async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Tree | 
             if session.terms.restricts:
                 why = "the controller needs a read-write grant without --as and --users; change it with `keelfs grant add`"
                 raise CsiError(StatusCode.PERMISSION_DENIED, why)
-            yield Tree(session, admin)
+            yield ControllerTree(session, admin)
         finally:
             await session.close()
 
 
-async def _attached(secret: Secret, volume: str, top: str, access: Access) -> MetaClient | None:
+async def _attached(secret: Secret, volume: str, top: str, access: ConnectionSecurity) -> MetaClient | None:
     name, timeouts = f"{socket.gethostname()}: keelfs csi controller", Timeouts(close_s=1.0)
     try:
         return await MetaClient.connect(

@@ -21,9 +21,9 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.core.model import implied_inodes
 from keelfs.csi import names
 from keelfs.csi.controller import catalog
-from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, Record
+from keelfs.csi.controller.catalog import DATA, MADE, CatalogEntry, CatalogRecord
 from keelfs.csi.controller.handles import HandleKind, joined
-from keelfs.csi.controller.tree import Tree, opened
+from keelfs.csi.controller.tree import ControllerTree, opened
 from keelfs.csi.parameters import PLACEHOLDER, PLAIN_NAME
 from keelfs.csi.serving import CsiError
 from keelfs.metaserver.activity.claims import CLAIM_NAME, MARK
@@ -31,7 +31,7 @@ from keelfs.metaserver.activity.claims import CLAIM_NAME, MARK
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from keelfs.csi.controller.handles import Handle
+    from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.parameters import ClassParameters
     from keelfs.csi.secret import Secret
 
@@ -57,20 +57,20 @@ class VolumeRequest:
     """A valid request for a volume."""
 
     name: str
-    handle: Handle
+    handle: CsiHandle
     parameters: ClassParameters
     path: str  # below the directory of the class
     capacity: Capacity
-    source: Handle | None
+    source: CsiHandle | None
     claim: str  # NAMESPACE/NAME; "" if the provisioner does not tell
     read_only: bool  # in all its access modes
 
     @property
-    def record(self) -> Record:
+    def record(self) -> CatalogRecord:
         given = self.parameters
         terms = hashlib.sha256(repr((given.uid, given.gid, given.mode, given.inodes)).encode()).hexdigest()[:16]
         source = str(self.source or "")
-        return Record(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
+        return CatalogRecord(name=self.name, source=source, path=self.path, terms=terms, skip_trash=given.reclaim == "remove")
 
 
 class Created(NamedTuple):
@@ -78,7 +78,7 @@ class Created(NamedTuple):
     capacity: int  # in bytes
 
 
-def path_for(handle: Handle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
+def path_for(handle: CsiHandle, parameters: ClassParameters, metadata: Mapping[str, str]) -> str:
     """Fill in the class's pattern. Raises CsiError."""
     known = {
         "pv.name": handle.name,
@@ -117,7 +117,7 @@ async def create(secret: Secret, wanted: VolumeRequest) -> Created:
     raise CsiError(StatusCode.INVALID_ARGUMENT, why)
 
 
-async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
+async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
     """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         entry, ino = await catalog.existing(tree, handle)
@@ -134,14 +134,14 @@ async def expand(secret: Secret, handle: Handle, capacity: Capacity) -> int:
         return max(quota, capacity.quota)
 
 
-async def delete(secret: Secret, handle: Handle) -> None:
+async def delete(secret: Secret, handle: CsiHandle) -> None:
     """Of a volume or a snapshot. A missing one is no error. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is not None:
             await catalog.erase(tree, handle)
 
 
-async def _create(tree: Tree, wanted: VolumeRequest) -> Created:
+async def _create(tree: ControllerTree, wanted: VolumeRequest) -> Created:
     if wanted.parameters.reclaim == "remove" and tree.terms.confined:
         why = "reclaim: remove bypasses the trash, which needs a grant for the whole volume; use reclaim: trash"
         raise CsiError(StatusCode.PERMISSION_DENIED, why)
@@ -166,7 +166,7 @@ async def _create(tree: Tree, wanted: VolumeRequest) -> Created:
     return Created(wanted.path, quota)
 
 
-async def _snapshot_to_mount(tree: Tree, wanted: VolumeRequest) -> CatalogEntry | None:
+async def _snapshot_to_mount(tree: ControllerTree, wanted: VolumeRequest) -> CatalogEntry | None:
     """A class with another directory gets a clone: its mounts may have no grant for the snapshot."""
     source = wanted.source
     if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
@@ -174,7 +174,7 @@ async def _snapshot_to_mount(tree: Tree, wanted: VolumeRequest) -> CatalogEntry 
     return await catalog.read(tree, source)
 
 
-async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> None:
+async def _prepare(tree: ControllerTree, wanted: VolumeRequest, entry: CatalogEntry) -> None:
     given, staged = wanted.parameters, await tree.child(entry.ino, DATA)
     if staged is None and await tree.xattr(entry.ino, MADE):
         return  # it was published; an empty directory must not replace it
@@ -192,7 +192,7 @@ async def _prepare(tree: Tree, wanted: VolumeRequest, entry: CatalogEntry) -> No
     await tree.set_xattr(entry.ino, MADE, b"%d" % ino, once=True)
 
 
-async def _copy(tree: Tree, source: Handle, entry: CatalogEntry, capacity: Capacity) -> int:
+async def _copy(tree: ControllerTree, source: CsiHandle, entry: CatalogEntry, capacity: Capacity) -> int:
     found, original = await catalog.existing(tree, source)
     _require_capacity(await catalog.size_of(tree, found, original), capacity)
     await tree.clone(original, entry.ino, DATA)
@@ -206,7 +206,7 @@ def _require_capacity(used: int, capacity: Capacity) -> None:
         raise CsiError(StatusCode.OUT_OF_RANGE, f"the source holds {used} bytes; request at least that much")
 
 
-async def _publish(tree: Tree, entry: CatalogEntry) -> int:
+async def _publish(tree: ControllerTree, entry: CatalogEntry) -> int:
     above, name = posixpath.split(entry.path)
     await tree.move(entry.ino, DATA, await catalog.parents(tree, above), name)
     if ino := await catalog.data_of(tree, entry):

@@ -49,7 +49,7 @@ class Values:
     until_ns: int = 0
 
 
-class Found(NamedTuple):
+class FoundArchive(NamedTuple):
     """An archive in a store."""
 
     url: str
@@ -101,7 +101,7 @@ def turn_on(cluster: AdminClient, values: Values, key: bytes) -> None:
 # --- for the first pod ---
 
 
-def chosen(values: Values, key_file: Path) -> Found | None:
+def chosen(values: Values, key_file: Path) -> FoundArchive | None:
     """The backups that the ticket names; None if the stores have no backups at all. Raises ClientError if they have only
     others, or do not answer."""
     lines = []
@@ -115,7 +115,7 @@ def chosen(values: Values, key_file: Path) -> Found | None:
                     lines.append(f"  cluster {name} in {url} needs the recovery key {key_name}; {advice}")
                     continue
                 if ticket == values.ticket:
-                    return Found(url, name)
+                    return FoundArchive(url, name)
                 lines.append(f"  backup.restore={ticket}  in {url}: {source.summary(store, name, key_name, key_file)}")
     if not lines:
         return None
@@ -127,12 +127,12 @@ def chosen(values: Values, key_file: Path) -> Found | None:
     raise ClientError("\n".join([why, *lines]))
 
 
-def restore(found: Found, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:
+def restore(found: FoundArchive, key_file: Path, data: Path, node: NodeSettings, until_ns: int) -> str:
     """Rebuild the cluster in an empty directory, with this node alone. Returns what to tell the user. Raises RestoreFailed."""
     say(f"restoring the cluster from {found.url}")
     try:
         with source.in_store(found.url, found.archive, key_file) as opened:
-            done = cluster_restore.restore(opened, cluster_restore.Wanted(data, node, until_ns=until_ns), silent)
+            done = cluster_restore.restore(opened, cluster_restore.ClusterRestoreOptions(data, node, until_ns=until_ns), silent)
     except ClientError as error:
         advice = "No metadata pod may keep an old disk. For --until, append @TIME to backup.restore"
         raise RestoreFailed(f"{str(error).rstrip('.')}. {advice}. {_GUIDE}", exit_code=error.exit_code) from error

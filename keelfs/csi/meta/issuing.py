@@ -25,7 +25,7 @@ Secrets = dict[str, dict[str, str]]  # the values of each, by its name
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class WantedSecrets:
     namespace: str
     replicas: int
     clients: Sequence[str]  # besides the administrator and the driver
@@ -42,7 +42,7 @@ class Wanted:
         return [CA, addresses.NAME, *self.identities]
 
 
-def issue(wanted: Wanted, existing: Secrets, now_s: float) -> Secrets:
+def issue(wanted: WantedSecrets, existing: Secrets, now_s: float) -> Secrets:
     """All Secrets as they should be. Raises CertificateError."""
     if addresses.NAME in existing and CA not in existing:
         return existing

@@ -50,7 +50,7 @@ async def set_up(
     """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
     kubernetes = api.Api.connect("setup")
     try:
-        secrets = await _write_secrets(kubernetes, issuing.Wanted(kubernetes.namespace, replicas, clients, days))
+        secrets = await _write_secrets(kubernetes, issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days))
         if issuing.ADMIN not in secrets:
             raise ClientError(f"the certificates are supplied, but the Secret {issuing.ADMIN} is missing; create it")
         if volume and await kubernetes.get(api.CONFIG_MAP, RECORD, kubernetes.namespace) is None:
@@ -71,7 +71,7 @@ async def set_up(
         await kubernetes.close()
 
 
-async def _write_secrets(kubernetes: api.Api, wanted: issuing.Wanted) -> issuing.Secrets:
+async def _write_secrets(kubernetes: api.Api, wanted: issuing.WantedSecrets) -> issuing.Secrets:
     objects = {name: found for name in wanted.secrets if (found := await kubernetes.get(api.SECRET, name, wanted.namespace))}
     existing = {name: secret.values(found) for name, found in objects.items()}
     try:

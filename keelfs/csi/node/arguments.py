@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from grpc import StatusCode
 
-from keelfs.csi.node.record import Record, Staged, digest
+from keelfs.csi.node.record import NodeMountRecord, Staged, digest
 from keelfs.csi.parameters import VolumeAttributes, in_snapshot
 from keelfs.csi.serving import READ_ONLY_MODES, CsiError, unsupported
 
@@ -49,7 +49,7 @@ def group(capability: csi.VolumeCapability) -> int | None:
     return int(text) if text else None
 
 
-def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[Record, Staged]:
+def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[NodeMountRecord, Staged]:
     """The mount, and the volume's place in it. Volumes share a mount only if their Secrets, settings and options are equal."""
     if len(request.volume_id) > _VOLUME_ID_MAX:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the volume ID is longer than {_VOLUME_ID_MAX} characters")
@@ -65,7 +65,7 @@ def plan(host: Host, request: csi.NodeStageVolumeRequest) -> tuple[Record, Stage
     of_pod = {name: value for name, value in settings.items() if not name.startswith("warmup")}
     key = digest(handle, attributes.volume, path, of_pod, options, dict(request.secrets), *attributes.attached)
     owner = digest(handle) if handle else key
-    record = Record(
+    record = NodeMountRecord(
         key=key,
         owner=owner,
         volume=attributes.volume,

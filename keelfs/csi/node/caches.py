@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.record import NodeMountRecord
     from keelfs.csi.parameters import MountSettings
 
 _KEEP_S: Final = 7 * 24 * 3600
 _PATTERN: Final = "mount-" + "[0-9a-f]" * 32
 
 
-def prepare(settings: MountSettings, record: Record) -> None:
+def prepare(settings: MountSettings, record: NodeMountRecord) -> None:
     """Raises OSError."""
     kind, _, where = settings.cache.partition(":")
     if kind == "hostPath":

@@ -20,7 +20,7 @@ LIMIT_S: Final = 20.0
 _running = BackgroundTasks(awaited=True)
 
 
-class Call:
+class ChildCall:
     """A call in progress. Its process is killed after `limit_s`, but cannot exit while a mount sits on its request."""
 
     def __init__(self, function: Callable[..., Any], *arguments: object, limit_s: float = LIMIT_S) -> None:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, Self
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.meta_client import MetaClient
-from keelfs.client.session.tls import Access, ClientTlsFiles
+from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.session.token_source import TokenSource
 from keelfs.client.volume_url import BelowJunction
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.node.record import write_private
 from keelfs.csi.node.state_dir import CA, STORE_KEYS, TOKEN
 from keelfs.csi.secret import VOLUME_KEY, Secret
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from keelfs.client.session.terms import Terms
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.record import NodeMountRecord
     from keelfs.csi.node.state_dir import StateDir
 
 _LABEL_MAX: Final = 64
@@ -54,30 +54,30 @@ class Credentials:
     def save(self, path: Path) -> None:
         write_private(path, json.dumps(self._values))
 
-    def token(self, host: Host, record: Record) -> str:
+    def token(self, host: Host, record: NodeMountRecord) -> str:
         """Empty without TLS. Raises ClientError."""
         if self.secret.insecure:
             return ""
-        read_only = Options.parse(record.options).for_kernel().read_only
+        read_only = CsiMountOptions.parse(record.options).for_kernel().read_only
         label, now_s, ttl_s = host.name[:_LABEL_MAX], time.time(), host.times.token_s
         return self.secret.token(record.volume, record.path, label, now_s, ttl_s, read_only=read_only, attached=record.attached)
 
-    def identity(self, host: Host, record: Record) -> str:
+    def identity(self, host: Host, record: NodeMountRecord) -> str:
         """A running mount cannot change it. Raises ClientError."""
         token = self.token(host, record)
         return token and tokens.parse(token).identity
 
-    def expires_s(self, host: Host, record: Record) -> float:
+    def expires_s(self, host: Host, record: NodeMountRecord) -> float:
         """Of the certificate, since the epoch. Raises ClientError."""
         token = self.token(host, record)
         return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
 
-    async def terms(self, host: Host, record: Record) -> Terms:
+    async def terms(self, host: Host, record: NodeMountRecord) -> Terms:
         """Ask the servers what the grant allows in the mount's directory, and check the volume's key. Raises ClientError."""
         url = self.secret.url(record.volume, record.path)
         with self.secret.files() as files:
             token = TokenSource(self.token(host, record)) if files else None
-            access = Access(ClientTlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
+            access = ConnectionSecurity(ClientTlsFiles(files.ca).context() if files else None, self.secret.insecure, token)
             try:
                 meta = await MetaClient.connect(url, f"{host.name} (CSI driver)", access=access)
             except ClientError as error:
@@ -94,7 +94,7 @@ class Credentials:
         self.secret.require_key(meta.settings.encryption)
         return meta.terms
 
-    def write_for_pod(self, state: StateDir, key_dir: Path, host: Host, record: Record) -> None:
+    def write_for_pod(self, state: StateDir, key_dir: Path, host: Host, record: NodeMountRecord) -> None:
         """Write a new token, and what else the mount pod needs. Raises ClientError and OSError."""
         keys = [f"{name.lower()}={value}\n" for name, value in self.secret.store_variables if name != "AWS_DEFAULT_REGION"]
         state.put(STORE_KEYS, "".join(["[default]\n", *keys]))

@@ -10,7 +10,7 @@ from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.csi.names import DRIVER
 from keelfs.csi.node import control_groups
-from keelfs.csi.node.settings import NodeSettings
+from keelfs.csi.node.settings import PluginSettings
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -45,7 +45,7 @@ class Host:
     settings_file: Path
     cluster: Cluster
     times: Times = field(default_factory=Times)
-    settings: NodeSettings = field(default_factory=NodeSettings)
+    settings: PluginSettings = field(default_factory=PluginSettings)
     labels: dict[str, str] | None = None  # of the Node object; None until the API server has answered
     cgroup_root: Path = control_groups.ROOT
     _text: bytes | None = None
@@ -66,9 +66,9 @@ class Host:
         except OSError as error:
             raise ClientError(f"cannot read {self.settings_file}: {error.strerror}", exit_code=ExitCode.USAGE) from None
         if text != self._text:
-            NodeSettings.parse(text, {})  # a wrong file costs no request
+            PluginSettings.parse(text, {})  # a wrong file costs no request
             labels = (await self.cluster.node()).get("labels", {})
-            self.settings, self.labels, self._text = NodeSettings.parse(text, labels), labels, text
+            self.settings, self.labels, self._text = PluginSettings.parse(text, labels), labels, text
 
     async def forget_labels(self) -> None:
         """Let the next `read_settings` ask for the node's labels again."""

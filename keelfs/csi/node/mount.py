@@ -23,23 +23,23 @@ from keelfs.base import mount_table
 from keelfs.base.errors import ClientError, abridged
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.node import caches, child, mount_pod
-from keelfs.csi.node.child_calls import Call
+from keelfs.csi.node.child_calls import ChildCall
 from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.mount_pod import Cause
 from keelfs.csi.node.pod_reconciler import PodReconciler
 from keelfs.csi.node.record import remove_tree, write_private
 from keelfs.csi.node.state_dir import StateDir
 from keelfs.fuseclient.kernel import mount as kernel_mount
-from keelfs.fuseclient.takeover.status import State
+from keelfs.fuseclient.takeover.status import HolderState
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from keelfs.csi.api import Json
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.record import Record, Staged
+    from keelfs.csi.node.record import NodeMountRecord, Staged
 
 RECORD: Final = "record.json"
 _TICK_S: Final = 0.5
@@ -55,10 +55,10 @@ _RECREATED: Final = (
 _log = get_logger(__name__)
 
 
-class Mount:
+class NodeMount:
     """`credentials`: None if the key directory has lost them."""
 
-    def __init__(self, host: Host, home: Path, record: Record) -> None:
+    def __init__(self, host: Host, home: Path, record: NodeMountRecord) -> None:
         self.record = record
         self.home = home
         self.mountpoint = str(home / "mnt")
@@ -72,7 +72,7 @@ class Mount:
         self._mounted = mount_table.mounted_at(self.mountpoint)
         self._must_rebind = bool(self._mounted)  # a predecessor may have died in the middle
         self._wanted: tuple[object, Json, str] | None = None
-        self._probe: Call | None = None
+        self._probe: ChildCall | None = None
         self._error = ""
         self._served_s = self._used_s = time.monotonic()  # when it last served, and last had a volume
         self._reports_due_s: dict[str, float] = {}
@@ -102,7 +102,7 @@ class Mount:
 
     @property
     def is_serving(self) -> bool:
-        return self._mounted is not None and self._state.status().state is State.SERVING and self._state.has_holder()
+        return self._mounted is not None and self._state.status().state is HolderState.SERVING and self._state.has_holder()
 
     def problem(self) -> str:
         """Why the mount does not serve, and what to do; empty if it serves."""
@@ -121,7 +121,7 @@ class Mount:
         """Wait until the mount serves. Raises ClientError at the limit, and earlier if the reason is known."""
         deadline_s = time.monotonic() + limit_s
         while not self.is_serving:
-            has_failed = self._error or self._pods.trouble or self._state.status().state is State.FAILED
+            has_failed = self._error or self._pods.trouble or self._state.status().state is HolderState.FAILED
             if time.monotonic() > deadline_s or (has_failed and not self.record.served):
                 raise ClientError(self.problem(), exit_code=ExitCode.UNAVAILABLE)
             await asyncio.sleep(_BUSY_TICK_S / 4)
@@ -134,7 +134,7 @@ class Mount:
     async def bind(self, staged: Staged, target: str) -> None:
         """Raises ClientError."""
         if target in staged.targets and not self.is_bound(target):
-            await Call(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
+            await ChildCall(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
 
     async def warn(self, reason: str, message: str) -> None:
         """Give each application pod an event."""
@@ -191,14 +191,14 @@ class Mount:
         if not self.record.served and self._mounted is not None:
             self.record.served = True
             self.save()
-            kernel_mount.Mount(self.mountpoint, -1, self._mounted.device).set_read_ahead()
+            kernel_mount.KernelMount(self.mountpoint, -1, self._mounted.device).set_read_ahead()
 
     async def _is_dead(self) -> bool:
         """Whether the connection to the kernel has ended, so that no pod can take it over."""
         if self._state.has_spare:
             return self._state.is_disconnected
         if self._probe is None or self._probe.has_ended:  # a mount that sits on the request keeps its process alive
-            self._probe = Call(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
+            self._probe = ChildCall(child.usage, self.mountpoint, "", limit_s=_PROBE_S)
         try:
             await self._probe.result()
         except ClientError as error:
@@ -211,14 +211,14 @@ class Mount:
         self.save()
         self._state.drop_spare()
         if mount_table.mounted_at(self.mountpoint):  # a new mount does not wait for that process
-            await Call(child.remove, self.mountpoint).result()
+            await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.end()
         self._state.reset()
         credentials.write_for_pod(self._state, self._key_dir, self._host, record)
         with contextlib.suppress(FileExistsError):
             os.mkdir(self.mountpoint)
         source = str(credentials.secret.url(record.volume, record.path))
-        options = Options.parse(record.options).for_kernel(source, squashed=record.squashed)
+        options = CsiMountOptions.parse(record.options).for_kernel(source, squashed=record.squashed)
         self._state.keep_spare(kernel_mount.mount(self.mountpoint, replace(options, nonempty=True)).fd)
         self._mounted, self._must_rebind = mount_table.mounted_at(self.mountpoint), True
 
@@ -261,22 +261,22 @@ class Mount:
         has_holder, state = self._state.has_holder(), self._state.status().state
         # The token is not renewed any more. Once it has expired, no pod can store anything.
         awaits_capacity = self._pods.suffers(Cause.NO_CAPACITY) and time.monotonic() < self._used_s + self._host.times.token_s
-        if (has_holder and state is State.SERVING) or awaits_capacity:
+        if (has_holder and state is HolderState.SERVING) or awaits_capacity:
             self._served_s = time.monotonic()
         is_overdue = time.monotonic() > self._served_s + self._host.times.abandon_s
         may_hold_data = self.record.served and (has_holder or self._state.has_spare) and not is_overdue
         if not may_hold_data:
             self._state.drop_spare()
         if self._mounted is not None and (self.is_serving or not may_hold_data):
-            await Call(child.remove, self.mountpoint).result()
+            await ChildCall(child.remove, self.mountpoint).result()
             self._mounted = None
-        if may_hold_data and (has_holder or state is not State.ENDED):
+        if may_hold_data and (has_holder or state is not HolderState.ENDED):
             if not has_holder:
                 await self._keep_pod()
             return False
         if is_overdue and self.record.served:
             _log.error("no mount pod could store the last changes of a mount", mount=self.home.name, why=self.problem())
-        await Call(child.remove, self.mountpoint).result()
+        await ChildCall(child.remove, self.mountpoint).result()
         await self._pods.end()
         (self._host.key_dir / self.home.name).unlink(missing_ok=True)
         await remove_tree(self._key_dir)

@@ -7,7 +7,7 @@ import enum
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.names import MOUNT_HANDLE, MOUNT_LABEL, MOUNT_PATH, MOUNT_SHARING, MOUNT_VOLUME
 from keelfs.csi.node.record import digest
 from keelfs.csi.node.state_dir import CA, LEAVING, STORE_KEYS, TOKEN
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from keelfs.csi.api import Json
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.record import NodeMountRecord
     from keelfs.csi.parameters import MountSettings
     from keelfs.csi.pod_options import PodOptions
     from keelfs.csi.secret import Secret
@@ -66,7 +66,7 @@ _REMEDIES: Final = {
 }
 
 
-def build(host: Host, mount_id: str, record: Record, secret: Secret, state: Path) -> Json:
+def build(host: Host, mount_id: str, record: NodeMountRecord, secret: Secret, state: Path) -> Json:
     """The pod without its name. `state`: the state directory on the node. Raises ClientError."""
     settings = host.settings.for_mount(record.settings)
     volumes, volume_mounts = _volumes(settings, record, state, host.volume_key_dir(mount_id) if secret.volume_keys else None)
@@ -138,7 +138,7 @@ def digest_of(pod: Json, secret: Secret) -> str:
     return digest(pod["spec"], pod["metadata"]["labels"], pod["metadata"]["annotations"], secret.store_variables)
 
 
-def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[str]:
+def _arguments(record: NodeMountRecord, secret: Secret, settings: MountSettings) -> list[str]:
     access = ["--insecure"] if secret.insecure else [f"--token-file={_STATE}/{TOKEN}", f"--tls-ca={_STATE}/{CA}"]
     access += [f"--key-file={_KEY}/{VOLUME_KEY}"] if secret.volume_keys else []
     size = "0" if settings.cache == "none" else settings.cache_size
@@ -146,7 +146,7 @@ def _arguments(record: Record, secret: Secret, settings: MountSettings) -> list[
     own = ["mount", str(secret.url(record.volume, record.path)), "/mnt", f"--state-dir={_STATE}", "--attach"]
     # The next pod must find the copies that programs have open, and only a host path is both lasting and local.
     options = [word for word in record.options if settings.cache.startswith("hostPath:") or not word.startswith("passthrough=")]
-    return [*own, *access, *cache, *Options.parse(options).arguments()]
+    return [*own, *access, *cache, *CsiMountOptions.parse(options).arguments()]
 
 
 def _variables(secret: Secret) -> dict[str, str]:
@@ -165,7 +165,9 @@ def _resources(settings: MountSettings) -> Json:
     }
 
 
-def _volumes(settings: MountSettings, record: Record, state: Path, key_dir: Path | None) -> tuple[list[Json], list[Json]]:
+def _volumes(
+    settings: MountSettings, record: NodeMountRecord, state: Path, key_dir: Path | None
+) -> tuple[list[Json], list[Json]]:
     """Those of the pod, and their mounts in the container."""
     cache, cache_mount = _cache(settings, record.cache_name)
     volumes: list[Json] = [

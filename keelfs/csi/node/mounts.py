@@ -16,11 +16,11 @@ from keelfs.base.mount_table import mounted_at
 from keelfs.base.tasks import cancel_all
 from keelfs.csi.names import MOUNT_LABEL
 from keelfs.csi.node import caches, child
-from keelfs.csi.node.child_calls import Call
+from keelfs.csi.node.child_calls import ChildCall
 from keelfs.csi.node.credentials import Credentials
 from keelfs.csi.node.host import Host
-from keelfs.csi.node.mount import RECORD, Mount
-from keelfs.csi.node.record import Record, Staged, remove_tree
+from keelfs.csi.node.mount import RECORD, NodeMount
+from keelfs.csi.node.record import NodeMountRecord, Staged, remove_tree
 from keelfs.tls.certificate_expiry import WARN_BEFORE_S
 
 #: The values of the Secrets that a periodic job has read, by name and namespace.
@@ -35,10 +35,10 @@ class Mounts:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._directory = host.plugin_dir / "mounts"
-        self._tasks: dict[Mount, asyncio.Task[None]] = {}
+        self._tasks: dict[NodeMount, asyncio.Task[None]] = {}
         self._secret_names: dict[str, tuple[str, str] | None] = {}  # by the key of the mount
 
-    def __iter__(self) -> Iterator[Mount]:
+    def __iter__(self) -> Iterator[NodeMount]:
         return iter(list(self._tasks))
 
     def load(self) -> None:
@@ -47,7 +47,7 @@ class Mounts:
         self._host.key_dir.mkdir(0o700, parents=True, exist_ok=True)
         for path in self._directory.glob(f"*/{RECORD}"):
             try:
-                mount = Mount(self._host, path.parent, Record.model_validate_json(path.read_bytes()))
+                mount = NodeMount(self._host, path.parent, NodeMountRecord.model_validate_json(path.read_bytes()))
             except ValueError:
                 _log.warning("the record of a mount is damaged", path=str(path))
                 continue
@@ -60,14 +60,14 @@ class Mounts:
         """Leave the mounts to their pods."""
         await cancel_all(self._tasks.values())
 
-    def of(self, volume_id: str) -> Mount | None:
+    def of(self, volume_id: str) -> NodeMount | None:
         return next((mount for mount in self if volume_id in mount.record.volumes), None)
 
-    def add(self, volume_id: str, staged: Staged, wanted: Record, credentials: Credentials) -> Mount:
+    def add(self, volume_id: str, staged: Staged, wanted: NodeMountRecord, credentials: Credentials) -> NodeMount:
         """Let a volume use the mount with the key of `wanted`, which may be a new one. Raises ClientError and OSError."""
         mount = next((one for one in self if one.record.key == wanted.key and one.record.volumes), None)
         if mount is None:
-            mount = Mount(self._host, self._directory / secrets.token_hex(6), wanted)
+            mount = NodeMount(self._host, self._directory / secrets.token_hex(6), wanted)
             mount.home.mkdir(0o700)
             self._start(mount)
             mount.use(credentials)
@@ -75,14 +75,14 @@ class Mounts:
         mount.save()
         return mount
 
-    async def release(self, mount: Mount, volume_id: str, wait_s: float = 0.0) -> None:
+    async def release(self, mount: NodeMount, volume_id: str, wait_s: float = 0.0) -> None:
         """The mount ends after its last volume. Waits for that at most `wait_s`."""
         del mount.record.volumes[volume_id]
         mount.save()
         if not mount.record.volumes and wait_s:
             await asyncio.wait([self._tasks[mount]], timeout=wait_s)
 
-    def _start(self, mount: Mount) -> None:
+    def _start(self, mount: NodeMount) -> None:
         self._tasks[mount] = asyncio.create_task(mount.run())
         self._tasks[mount].add_done_callback(lambda _: self._tasks.pop(mount))
 
@@ -104,7 +104,7 @@ class Mounts:
             if mount.credentials is not None and mount.credentials.secret.volume_keys and not mount.is_serving:
                 await self._follow_secret(mount, read)
 
-    async def _follow_secret(self, mount: Mount, read: _Secrets) -> str:
+    async def _follow_secret(self, mount: NodeMount, read: _Secrets) -> str:
         """Returns why the mount keeps its old Secret, as the end of a sentence."""
         try:
             if (name := await self._secret_name(mount)) is not None:
@@ -118,14 +118,14 @@ class Mounts:
             return f" ({error})"
         return ""
 
-    async def _secret_name(self, mount: Mount) -> tuple[str, str] | None:
+    async def _secret_name(self, mount: NodeMount) -> tuple[str, str] | None:
         """CSI calls do not name the Secret. The kubelet's target paths end with PERSISTENT_VOLUME/mount."""
         target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
         if mount.record.key not in self._secret_names and target is not None:
             self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)
         return self._secret_names.get(mount.record.key)
 
-    async def _renew(self, mount: Mount, obstacle: str) -> None:
+    async def _renew(self, mount: NodeMount, obstacle: str) -> None:
         if mount.credentials is None or not mount.record.volumes:
             return
         mount.use(mount.credentials)
@@ -140,7 +140,7 @@ class Mounts:
         """Remove mount pods, directories, keys and caches that belong to no mount. Raises ClientError and OSError."""
         for home in list(self._directory.iterdir()):
             if not self._is_known(home.name):
-                await Call(child.remove, home / "mnt").result()
+                await ChildCall(child.remove, home / "mnt").result()
                 await remove_tree(home)
         for path in list(self._host.key_dir.iterdir()):
             if not self._is_known(path.stem):

@@ -17,14 +17,14 @@ from keelfs.base.retry import RetryPolicy
 from keelfs.csi.node import mount_pod
 from keelfs.csi.node.control_groups import PodGroup
 from keelfs.csi.node.mount_pod import Cause, Trouble
-from keelfs.fuseclient.takeover.status import State
+from keelfs.fuseclient.takeover.status import HolderState
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from keelfs.csi.api import Json
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.record import Record
+    from keelfs.csi.node.record import NodeMountRecord
     from keelfs.csi.node.state_dir import StateDir
 
 #: A container whose process is stuck in the kernel cannot restart, and its status does not show that.
@@ -54,7 +54,7 @@ class _Newest:
 class PodReconciler:
     """The pods of one mount. `trouble`: the last failure since the newest pod has served. Methods raise ApiError."""
 
-    def __init__(self, host: Host, record: Record, state: StateDir, save: Callable[[], None]) -> None:
+    def __init__(self, host: Host, record: NodeMountRecord, state: StateDir, save: Callable[[], None]) -> None:
         self.trouble: Trouble | None = None
         self._host = host
         self._record = record
@@ -73,7 +73,7 @@ class PodReconciler:
         holds = bool(holder) and holder == record.pod
         if holds:
             self._newest.held_s = time.monotonic()
-            if status.state is State.SERVING:
+            if status.state is HolderState.SERVING:
                 self._failures, self.trouble = 0, None
                 await self._delete(record.earlier_pods)
         await self._keep_weights(holder)

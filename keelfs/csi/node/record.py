@@ -16,7 +16,7 @@ from pydantic import BaseModel
 _USERS: Final = range(1 << 30, 1 << 31)  # far above those of people, and of pods with user namespaces
 
 
-class Target(BaseModel):
+class PublishTarget(BaseModel):
     """A volume in one application pod."""
 
     read_only: bool
@@ -30,10 +30,10 @@ class Staged(BaseModel):
     mode: int  # the CSI access mode
     path: str  # below the mounted directory
     ready: bool = False  # NodeStageVolume has succeeded
-    targets: dict[str, Target] = {}
+    targets: dict[str, PublishTarget] = {}
 
 
-class Record(BaseModel):
+class NodeMountRecord(BaseModel):
     """Fields that a later version adds need defaults, and an earlier version ignores them."""
 
     key: str  # equal for volumes that may share a mount

@@ -18,9 +18,9 @@ from keelfs.base.mount_table import mounted_at
 from keelfs.config.target import FS_TYPE
 from keelfs.csi import names
 from keelfs.csi.node import arguments, child
-from keelfs.csi.node.child_calls import LIMIT_S, Call
+from keelfs.csi.node.child_calls import LIMIT_S, ChildCall
 from keelfs.csi.node.credentials import Credentials
-from keelfs.csi.node.record import Record, Staged, Target
+from keelfs.csi.node.record import NodeMountRecord, PublishTarget, Staged
 from keelfs.csi.parameters import VolumeAttributes
 from keelfs.csi.serving import READ_ONLY_MODES, CsiError, Mode, OneAtATime, require
 from keelfs.protos import csi_pb2 as csi
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from keelfs.csi.node.host import Host
-    from keelfs.csi.node.mount import Mount
+    from keelfs.csi.node.mount import NodeMount
     from keelfs.csi.node.mounts import Mounts
 
 _RPC = csi.NodeServiceCapability.RPC
@@ -62,7 +62,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         self._calls = OneAtATime()
         self._binding: set[str] = set()
         self._asked_s: dict[str, float] = {}  # by volume that is not ready: when its last call ended
-        self._usages: dict[str, tuple[float, Call]] = {}
+        self._usages: dict[str, tuple[float, ChildCall]] = {}
 
     async def close(self) -> None:
         await self._calls.close()
@@ -91,7 +91,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeStageVolumeResponse()
 
     async def _stage(
-        self, request: csi.NodeStageVolumeRequest, wanted: Record, staged: Staged, credentials: Credentials
+        self, request: csi.NodeStageVolumeRequest, wanted: NodeMountRecord, staged: Staged, credentials: Credentials
     ) -> None:
         volume_id, mount = request.volume_id, self._mounts.of(request.volume_id)
         if mount is not None and mount.record.volumes[volume_id].ready:
@@ -115,12 +115,12 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         finally:
             self._asked_s[volume_id] = time.monotonic()
 
-    async def _warm_up(self, mount: Mount, staged: Staged, attributes: VolumeAttributes) -> None:
+    async def _warm_up(self, mount: NodeMount, staged: Staged, attributes: VolumeAttributes) -> None:
         settings = self._host.settings.for_mount(attributes.mount_attributes())
         paths = [posixpath.join(staged.path, one.strip("/")) for one in settings.warmup.split(",") if one]
         if paths:
             try:
-                count = await Call(child.warm, mount.mountpoint, paths, limit_s=settings.warmup_seconds).result()
+                count = await ChildCall(child.warm, mount.mountpoint, paths, limit_s=settings.warmup_seconds).result()
                 _log.info("warmed up", mount=mount.home.name, bytes=count)
             except ClientError as error:
                 _log.warning("the warm-up is incomplete", mount=mount.home.name, why=str(error))
@@ -162,7 +162,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     async def _publish(self, request: csi.NodePublishVolumeRequest, path: str) -> None:
         mode, group = arguments.access_mode(request.volume_capability), arguments.group(request.volume_capability)
         pod = {field: request.volume_context.get(key, "")[:253] for field, key in _POD_FIELDS.items()}
-        target = Target(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
+        target = PublishTarget(read_only=request.readonly or mode in READ_ONLY_MODES, pod=pod if all(pod.values()) else {})
         if target.pod and not mounted_at(path) and await self._has_user_namespace(pod["uid"]):
             # The container runtime refuses it. After an error here, the kubelet would hold up all pods of the volume.
             await self._host.cluster.warn(pod, "UserNamespaceUnsupported", _NO_USER_NAMESPACES)
@@ -184,7 +184,9 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         finally:
             self._binding.discard(path)
 
-    def _admit(self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: Target) -> tuple[Mount, Staged]:
+    def _admit(
+        self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: PublishTarget
+    ) -> tuple[NodeMount, Staged]:
         """Raises CsiError unless the volume may be published at `path`."""
         mount = self._mounts.of(request.volume_id)
         staged = mount.record.volumes[request.volume_id] if mount else None
@@ -222,7 +224,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         if found is not None and (found.fstype != FS_TYPE or (owners and volume_id not in owners)):
             return
         try:
-            await Call(child.remove, path).result()
+            await ChildCall(child.remove, path).result()
         except ClientError as error:
             if error.errno not in (errno.ENOTEMPTY, errno.ENOTDIR):  # not made by this driver
                 raise ClientError(f"cannot unmount {path}: {error}", exit_code=error.exit_code) from error
@@ -257,16 +259,16 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         answer.volume_condition.abnormal, answer.volume_condition.message = bool(problem), problem or "the volume is mounted"
         return answer
 
-    def _usage(self, volume_id: str, mount: Mount, staged: Staged) -> Call:
+    def _usage(self, volume_id: str, mount: NodeMount, staged: Staged) -> ChildCall:
         """All pods of a volume share one call, so a mount that does not answer holds up only one process."""
         began_s, call = self._usages.get(volume_id, (0.0, None))
         if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
-            call = Call(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
+            call = ChildCall(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
             self._usages[volume_id] = time.monotonic(), call
         return call
 
 
-def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged) -> None:
+def _require_same(record: NodeMountRecord, staged: Staged, wanted: NodeMountRecord, asked: Staged) -> None:
     """Options and settings may differ: they can change while a volume is in use, and a restarted kubelet stages it again."""
     is_same_use = (staged.staging_path, staged.mode, record.attached) == (asked.staging_path, asked.mode, wanted.attached)
     if not is_same_use or record.directory_of(staged) != wanted.directory_of(asked):
@@ -274,25 +276,25 @@ def _require_same(record: Record, staged: Staged, wanted: Record, asked: Staged)
         raise CsiError(StatusCode.ALREADY_EXISTS, why)
 
 
-def _require_same_directory(record: Record, staged: Staged, asked: VolumeAttributes) -> None:
+def _require_same_directory(record: NodeMountRecord, staged: Staged, asked: VolumeAttributes) -> None:
     """The message does not name the other directory, which may be another tenant's."""
     if (*record.directory_of(staged), record.attached) != (asked.volume, asked.path, asked.attached):
         why = "this node has mounted other directories under the same volumeHandle; give each PersistentVolume its own handle"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
-async def _give_to_group(mount: Mount, staged: Staged, group: int) -> None:
+async def _give_to_group(mount: NodeMount, staged: Staged, group: int) -> None:
     """Only the volume's top directory changes. If several nodes share it, the first group keeps it."""
     try:
         replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
-        await Call(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()
+        await ChildCall(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()
     except ClientError as error:
         if error.errno == errno.ETIMEDOUT:
             raise
         _log.info("fsGroup was not applied", mount=mount.home.name, why=str(error))  # the grant or an option forbids it
 
 
-async def _bind(mount: Mount, staged: Staged, path: str) -> None:
+async def _bind(mount: NodeMount, staged: Staged, path: str) -> None:
     try:
         with contextlib.suppress(FileExistsError):
             os.mkdir(path, 0o750)

@@ -13,7 +13,7 @@ from pydantic.alias_generators import to_camel
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.parameters import MountSettings
 from keelfs.csi.pod_options import PodOptions
 
@@ -25,12 +25,12 @@ class _Layer(BaseModel):
     mount_options: tuple[str, ...] = ()
 
 
-class Rule(_Layer):
+class NodeRule(_Layer):
     node_labels: dict[str, str]
 
 
-class NodeSettings(_Layer):
-    rules: tuple[Rule, ...] = ()
+class PluginSettings(_Layer):
+    rules: tuple[NodeRule, ...] = ()
     cache_dirs: tuple[str, ...] = ()  # which `cache: hostPath:...` may name
     pod_options: PodOptions = PodOptions()
     image_pull_secrets: tuple[str, ...] = ()
@@ -44,7 +44,7 @@ class NodeSettings(_Layer):
             layers: list[_Layer] = [found, *found.rules]
             for layer in layers:
                 MountSettings.parse(layer.parameters)
-                Options.parse(layer.mount_options)
+                CsiMountOptions.parse(layer.mount_options)
         except ValidationError as error:
             wrong = "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors())
             raise ClientError(f"the node settings are wrong: {wrong}", exit_code=ExitCode.USAGE) from None
@@ -66,6 +66,8 @@ class NodeSettings(_Layer):
             raise ClientError("the node settings name no mountImage; add one", exit_code=ExitCode.USAGE)
         return found
 
-    def options(self, of_class: Iterable[str]) -> Options:
+    def options(self, of_class: Iterable[str]) -> CsiMountOptions:
         """Raises ClientError."""
-        return Options.parse([*self.mount_options, *of_class, *(word for rule in self.rules for word in rule.mount_options)])
+        return CsiMountOptions.parse(
+            [*self.mount_options, *of_class, *(word for rule in self.rules for word in rule.mount_options)]
+        )

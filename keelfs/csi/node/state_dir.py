@@ -16,7 +16,7 @@ from typing import Final
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar
 from keelfs.fuseclient.passthrough.broker import Broker
 from keelfs.fuseclient.takeover import descriptors
-from keelfs.fuseclient.takeover.status import Status, read_status
+from keelfs.fuseclient.takeover.status import HolderStatus, read_status
 
 TOKEN: Final = "token"
 CA: Final = "ca.crt"
@@ -50,9 +50,9 @@ class StateDir:
             file.write(text)
         draft.replace(self.path / name)
 
-    def status(self) -> Status:
+    def status(self) -> HolderStatus:
         """What the last holder wrote. It may be dead."""
-        return read_status(self.path) or Status()
+        return read_status(self.path) or HolderStatus()
 
     def has_holder(self) -> bool:
         try:

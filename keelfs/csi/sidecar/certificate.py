@@ -17,17 +17,19 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.api import SECRET, Api, Kind
+from keelfs.csi.api import SECRET, Api, ResourceKind
 from keelfs.csi.secret import encoded, values
 
 #: Of the Service, the Secret and the MutatingWebhookConfiguration.
 NAME: Final = "keelfs-webhook"
-CONFIGURATION: Final = Kind("admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations")
+CONFIGURATION: Final = ResourceKind(
+    "admissionregistration.k8s.io/v1", "MutatingWebhookConfiguration", "mutatingwebhookconfigurations"
+)
 LIFETIME_S: Final = 90 * 86400
 _BACKDATED_S: Final = 3600
 
 
-class Certificate:
+class WebhookCertificate:
     """Keeps the certificate of `context` valid."""
 
     def __init__(self, api: Api, context: ssl.SSLContext) -> None:

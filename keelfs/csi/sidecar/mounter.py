@@ -19,11 +19,11 @@ from typing import Final
 from keelfs.base import mount_table
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.sidecar import layout
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.takeover import descriptors
-from keelfs.fuseclient.takeover.status import STATUS_FILE, State, read_status
+from keelfs.fuseclient.takeover.status import STATUS_FILE, HolderState, read_status
 
 #: For how long programs wait for a mount that has no holder. Then they get errors: the kubelet may be one of them, and it
 #: restarts no container of the pod while it waits.
@@ -60,15 +60,15 @@ class ClaimMount:
             with contextlib.closing(mount):
                 return not self.has_served or self._wait_until_stored(mount, listener)
 
-    def _adopt(self) -> kernel_mount.Mount | None:
+    def _adopt(self) -> kernel_mount.KernelMount | None:
         """The mount of this container's predecessor, if its holder is alive."""
         if (found := mount_table.mounted_at(self._path)) is None:
             return None
         self.has_served = True
         fd = descriptors.fetch(self._places.state / descriptors.HOLDER_SOCKET)
-        return None if fd is None else kernel_mount.Mount(self._path, fd, found.device)
+        return None if fd is None else kernel_mount.KernelMount(self._path, fd, found.device)
 
-    def _mount(self) -> kernel_mount.Mount:
+    def _mount(self) -> kernel_mount.KernelMount:
         """A lost mount stays below the new one: programs have binds of it, and only a mount on top of it reaches them."""
         if mount_table.mounted_at(self._path) is not None:
             if self.has_served:
@@ -76,12 +76,12 @@ class ClaimMount:
             else:
                 kernel_mount.unmount(self._path, dead=True)
         with (self._places.secret / layout.OPTIONS).open(errors="replace") as file:
-            options = Options.parse([file.read(_OPTIONS_BYTES_MAX), "ro" if self._read_only else ""])
+            options = CsiMountOptions.parse([file.read(_OPTIONS_BYTES_MAX), "ro" if self._read_only else ""])
         self.has_served = False
         (self._places.state / STATUS_FILE).unlink(missing_ok=True)
         return kernel_mount.mount_over(self._path, options.for_kernel())
 
-    def _keep(self, mount: kernel_mount.Mount, listener: socket.socket, stop: threading.Event) -> bool:
+    def _keep(self, mount: kernel_mount.KernelMount, listener: socket.socket, stop: threading.Event) -> bool:
         """Serve the spare until `stop`. False: the mount is lost."""
         held_s = self._clock()
         while not stop.is_set():
@@ -90,18 +90,18 @@ class ClaimMount:
             _give(listener, mount.fd, _IDLE_STEP_S if self.has_served else _STEP_S)
             if self._has_holder():
                 held_s = self._clock()
-                if not self.has_served and self._state() is State.SERVING:
+                if not self.has_served and self._state() is HolderState.SERVING:
                     mount.set_read_ahead()
                     self.has_served = True
                     _log.info("mounted", volume=self._volume)
         return True
 
-    def _wait_until_stored(self, mount: kernel_mount.Mount, listener: socket.socket) -> bool:
+    def _wait_until_stored(self, mount: kernel_mount.KernelMount, listener: socket.socket) -> bool:
         """The file system's container gets SIGTERM when this one ends. The pod's grace period bounds the wait."""
         while self._has_holder():
             _give(listener, mount.fd, _STEP_S)
         status = read_status(self._places.state)
-        if is_stored := status is not None and status.state is State.ENDED and not status.error:
+        if is_stored := status is not None and status.state is HolderState.ENDED and not status.error:
             _log.info("unmounted; all data is stored", volume=self._volume)
         else:
             _log.error("unmounted, but unsynced data may be lost", volume=self._volume, why=status and status.error)
@@ -114,7 +114,7 @@ class ClaimMount:
             return False
         return True
 
-    def _state(self) -> State | None:
+    def _state(self) -> HolderState | None:
         return status.state if (status := read_status(self._places.state)) else None
 
 

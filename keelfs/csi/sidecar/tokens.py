@@ -20,7 +20,7 @@ from keelfs.base.retry import RetryPolicy
 from keelfs.csi import api as kinds
 from keelfs.csi.api import Api, ApiError, Json
 from keelfs.csi.informer import Informer
-from keelfs.csi.mount_options import Options
+from keelfs.csi.mount_options import CsiMountOptions
 from keelfs.csi.names import DRIVER
 from keelfs.csi.parameters import VolumeAttributes
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, Secret, values
@@ -35,7 +35,7 @@ _LABEL_MAX: Final = 64
 _log = get_logger(__name__)
 
 
-class Need(NamedTuple):
+class NeededSecret(NamedTuple):
     namespace: str
     claim: str
     secret: str
@@ -45,7 +45,7 @@ class User(NamedTuple):
     """A pod with sidecars."""
 
     name: str
-    needs: tuple[Need, ...]
+    needs: tuple[NeededSecret, ...]
 
     @classmethod
     def of(cls, pod: Json) -> User | None:
@@ -56,7 +56,9 @@ class User(NamedTuple):
             return None
         secrets = {one["name"]: one["secret"]["secretName"] for one in spec["volumes"] if "secret" in one}
         named = ((claim, secrets.get(layout.own_name("secret", volume))) for volume, claim in layout.claims_of(pod).items())
-        return cls(metadata["name"], tuple(Need(metadata["namespace"], claim, secret) for claim, secret in named if secret))
+        return cls(
+            metadata["name"], tuple(NeededSecret(metadata["namespace"], claim, secret) for claim, secret in named if secret)
+        )
 
 
 @dataclass(slots=True)
@@ -72,7 +74,7 @@ class Renewer:
 
     def __init__(self, api: Api, ttl_s: int, clock: Callable[[], float] = time.time) -> None:
         self._api, self._ttl_s, self._clock = api, ttl_s, clock
-        self._schedules: dict[Need, _Schedule] = {}
+        self._schedules: dict[NeededSecret, _Schedule] = {}
         self._users: dict[str, User] = {}
 
     async def run(self) -> None:
@@ -106,7 +108,7 @@ class Renewer:
         due.sort(key=lambda item: item[1].failures > 0)  # failing ones must not crowd out the others
         await asyncio.gather(*(self._renew(*item) for item in due[:_WRITES_MAX]))
 
-    async def _renew(self, need: Need, schedule: _Schedule) -> None:
+    async def _renew(self, need: NeededSecret, schedule: _Schedule) -> None:
         schedule.tried_s = now_s = self._clock()
         try:
             await _write(self._api, need, now_s, self._ttl_s)
@@ -121,7 +123,7 @@ class Renewer:
             schedule.due_s, schedule.failures = now_s + self._ttl_s / 3, 0
 
 
-async def _write(api: Api, need: Need, now_s: float, ttl_s: int) -> None:
+async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None:
     """Raises ClientError."""
     claim = await api.get(kinds.CLAIM, need.claim, need.namespace)
     volume = await api.get(kinds.PERSISTENT_VOLUME, claim["spec"].get("volumeName", "")) if claim else None
@@ -162,7 +164,7 @@ def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int
     """`volume`: the spec of a PersistentVolume. Raises ClientError."""
     place = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
     forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
-    options, files = Options.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
+    options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret
     read_only = options.for_kernel().read_only
     access = ["--insecure"] if secret.insecure else [f"--token-file={files / layout.TOKEN}", f"--tls-ca={files / layout.CA}"]
     key_files = {VOLUME_KEY: secret.key_file} if secret.volume_keys else {}

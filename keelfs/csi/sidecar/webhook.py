@@ -22,7 +22,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.csi.api import Api
 from keelfs.csi.sidecar import admission
-from keelfs.csi.sidecar.certificate import Certificate
+from keelfs.csi.sidecar.certificate import WebhookCertificate
 from keelfs.csi.sidecar.injection import Template
 from keelfs.csi.sidecar.tokens import Renewer
 from keelfs.metrics.endpoint import serving_in_client
@@ -77,7 +77,7 @@ async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s:
     """Until SIGTERM. The port, and the address `metrics`, open when the certificate is trusted. Raises ClientError."""
     config = web_server.configure(application(api, template), None, None)
     config.ssl = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    certificate = Certificate(api, config.ssl)
+    certificate = WebhookCertificate(api, config.ssl)
     await _refresh(certificate)
     with web_server.on_port(host, port) as listening:
         async with serving_in_client(metrics, BASIC, None), asyncio.TaskGroup() as group:
@@ -87,13 +87,13 @@ async def serve(api: Api, host: str, port: int, template: Template, token_ttl_s:
                 task.cancel()
 
 
-async def _keep_fresh(certificate: Certificate) -> None:
+async def _keep_fresh(certificate: WebhookCertificate) -> None:
     while True:
         await asyncio.sleep(_CERTIFICATE_EVERY_S)
         await _refresh(certificate)
 
 
-async def _refresh(certificate: Certificate) -> None:
+async def _refresh(certificate: WebhookCertificate) -> None:
     backoff = Backoff(_RETRY)
     while True:
         try:

@@ -18,7 +18,7 @@ from keelfs.csi import api as kinds
 from keelfs.csi.api import Api
 from keelfs.csi.informer import Informer
 from keelfs.csi.view import records
-from keelfs.csi.view.survey import Records, Survey
+from keelfs.csi.view.survey import ClusterRecords, Survey
 
 IDLE_S: Final = 600.0
 FRESH_S: Final = 2.0
@@ -27,14 +27,14 @@ _LISTING_S: Final = 10.0  # for how long after their start visits wait for the f
 _IDLE_CHECK_S: Final = 1.0
 
 
-class Observer:
+class KubernetesObserver:
     """For one event loop. `namespace`: of the driver. `clock`: seconds since the epoch."""
 
     def __init__(self, api: Api, namespace: str, clock: Callable[[], float] = time.time) -> None:
         self.namespace: Final = namespace
         self._api = api
         self._clock = clock
-        self._followed: dict[str, Informer[Any]] = {}  # by field of Records
+        self._followed: dict[str, Informer[Any]] = {}  # by field of ClusterRecords
         self._following = BackgroundTasks()
         self._visited_s = 0.0
         self._listed_by_s = 0.0  # on the loop's clock
@@ -64,7 +64,7 @@ class Observer:
         now_s = self._clock()
         self._surveys = {key: kept for key, kept in self._surveys.items() if now_s < kept[1]}
         if limits not in self._surveys:
-            found = Records(**{name: one.by_uid.values() for name, one in self._followed.items()})
+            found = ClusterRecords(**{name: one.by_uid.values() for name, one in self._followed.items()})
             made = Survey(found, limits, self.namespace, now_s)
             self._surveys[limits] = made, now_s + max(FRESH_S, _FRESH_FACTOR * (self._clock() - now_s))
         return self._surveys[limits][0]
@@ -74,11 +74,11 @@ class Observer:
         return {
             "pods": Informer(api, kinds.POD, records.Pod.of, fields="status.phase!=Succeeded"),
             "claims": Informer(api, kinds.CLAIM, records.Claim.of),
-            "volumes": Informer(api, kinds.PERSISTENT_VOLUME, records.Volume.of),
+            "volumes": Informer(api, kinds.PERSISTENT_VOLUME, records.PersistentVolume.of),
             "classes": Informer(api, kinds.STORAGE_CLASS, records.StorageClass.of),
             "nodes": Informer(api, kinds.NODE, records.Node.of),
             "with_driver": Informer(api, kinds.CSI_NODE, records.node_with_driver),
-            "events": Informer(api, kinds.EVENT, records.Event.of, fields="type=Warning"),
+            "events": Informer(api, kinds.EVENT, records.WarningEvent.of, fields="type=Warning"),
         }
 
     async def _follow(self) -> None:

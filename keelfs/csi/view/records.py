@@ -36,7 +36,7 @@ def _pinned_to(spec: Json) -> str:
     return names[0] if len(names) == 1 else ""
 
 
-class Container(NamedTuple):
+class PodContainer(NamedTuple):
     name: str
     waiting: str  # the reason, such as CrashLoopBackOff
     ended: str  # the reason of its last end, such as OOMKilled
@@ -45,7 +45,7 @@ class Container(NamedTuple):
     restarts: int
 
     @classmethod
-    def of(cls, status: Json) -> Container:
+    def of(cls, status: Json) -> PodContainer:
         state = status.get("state", {})
         waiting, end = state.get("waiting", {}), state.get("terminated") or status.get("lastState", {}).get("terminated", {})
         last_words = end.get("message", "").strip().rpartition("\n")[2] if end.get("exitCode") else ""
@@ -82,7 +82,7 @@ class Pod(NamedTuple):
     claims: tuple[str, ...]
     has_sidecars: bool
     mounted: Mounted | None  # of a mount pod
-    containers: tuple[Container, ...]  # those that run KeelFS
+    containers: tuple[PodContainer, ...]  # those that run KeelFS
 
     @classmethod
     def of(cls, pod: Json) -> Pod | None:
@@ -117,7 +117,7 @@ class Pod(NamedTuple):
             claims=claims,
             has_sidecars=layout.INJECTED in labels,
             mounted=mounted,
-            containers=tuple(map(Container.of, ours)),
+            containers=tuple(map(PodContainer.of, ours)),
         )
 
     @property
@@ -166,7 +166,7 @@ class Claim(NamedTuple):
         return "Terminating" if self.deleted_s else self.phase
 
 
-class Volume(NamedTuple):
+class PersistentVolume(NamedTuple):
     """A PersistentVolume of KeelFS."""
 
     name: str
@@ -176,7 +176,7 @@ class Volume(NamedTuple):
     sharing: str
 
     @classmethod
-    def of(cls, found: Json) -> Volume | None:
+    def of(cls, found: Json) -> PersistentVolume | None:
         source = found["spec"].get("csi", {})
         if source.get("driver") != DRIVER:
             return None
@@ -202,7 +202,7 @@ class Limit(NamedTuple):
 
     volume: str
     path: str | None  # without a slash at either end; None if the visitor may not know it
-    mark: str  # of the Volume whose size it is, or ""
+    mark: str  # of the PersistentVolume whose size it is, or ""
     unit: str  # "bytes" or "inodes"
     is_reached: bool
 
@@ -233,7 +233,7 @@ def node_with_driver(csi_node: Json) -> str | None:
     return str(csi_node["metadata"]["name"]) if has_driver else None
 
 
-class Event(NamedTuple):
+class WarningEvent(NamedTuple):
     """A warning about a pod or a claim."""
 
     about: str  # a uid
@@ -246,7 +246,7 @@ class Event(NamedTuple):
     last_s: float
 
     @classmethod
-    def of(cls, event: Json) -> Event | None:
+    def of(cls, event: Json) -> WarningEvent | None:
         about, series = event["involvedObject"], event.get("series") or {}
         if (
             about.get("kind") not in ("Pod", "PersistentVolumeClaim")

@@ -15,7 +15,7 @@ from keelfs.core.space.quotas import NEARLY_FULL
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
 
-    from keelfs.csi.view.records import Claim, Event, Limit, Node, Pod, StorageClass
+    from keelfs.csi.view.records import Claim, Limit, Node, Pod, StorageClass, WarningEvent
 
 PATIENCE_S: Final = 60.0  # before a wait without any message counts as a problem
 RECENT_S: Final = 15 * 60.0  # for how long a past failure is shown
@@ -32,7 +32,7 @@ class Case:
     """A pod or a claim, and its surroundings."""
 
     now_s: float
-    events: Sequence[Event] = ()  # the newest first
+    events: Sequence[WarningEvent] = ()  # the newest first
     pod: Pod | None = None
     node: Node | None = None  # of the pod; None if it has none, or the node is gone
     has_driver: bool = True  # on that node
@@ -67,7 +67,7 @@ class Case:
         newest = (precise or (told if about and _is_overdue(self, about.created_s) else []))[:1]
         return [text for text in (*own, *newest) if text and not text.startswith("back-off")]
 
-    def _is_our_error(self, event: Event) -> bool:
+    def _is_our_error(self, event: WarningEvent) -> bool:
         """The kubelet also reports a pod's Secrets, ConfigMaps and volumes of other drivers as FailedMount."""
         if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
             return event.reason in _ERRORS
@@ -75,7 +75,7 @@ class Case:
         return bool(named and named[1] in self.volumes) or 'secret "keelfs-token-' in event.message
 
 
-class Rule(NamedTuple):
+class ProblemRule(NamedTuple):
     key: str
     level: str  # "down": programs cannot work; or "warn"
     cause: str
@@ -83,8 +83,8 @@ class Rule(NamedTuple):
     evidence: Callable[[Case], object]  # false if the rule does not fit; a text is shown
 
 
-class Problem(NamedTuple):
-    rule: Rule
+class Diagnosis(NamedTuple):
+    rule: ProblemRule
     evidence: str
 
 
@@ -153,7 +153,7 @@ _GROW: Final = (
     "unless the class sets `inodes`."
 )
 _MORE_MEMORY: Final = "Raise `mountMemoryLimit`, or lower the mount option `buffer_size`."
-_UPGRADE: Final = Rule(
+_UPGRADE: Final = ProblemRule(
     "upgrade",
     "warn",
     "A new mount pod could not start",
@@ -162,14 +162,14 @@ _UPGRADE: Final = Rule(
 )
 
 RULES: Final = (
-    Rule(
+    ProblemRule(
         "node-down",
         "down",
         "The node is not ready",
         "See `kubectl describe node {node}`. If it is off for good, delete the Node, so that its pods can start elsewhere.",
         _of_pod(lambda case, pod: pod.node and pod.phase != "Failed" and not (case.node and case.node.ready)),
     ),
-    Rule(
+    ProblemRule(
         "pod-stuck",
         "down",
         "The pod is stuck in Terminating",
@@ -177,7 +177,7 @@ RULES: Final = (
         "pod on {node}. A forced deletion can lose unsynced data.",
         _of_pod(lambda case, pod: _is_overdue(case, pod.deadline_s)),
     ),
-    Rule(
+    ProblemRule(
         "no-driver",
         "down",
         "The driver is missing on the node",
@@ -185,28 +185,28 @@ RULES: Final = (
         "run it, create the pod again with the label `keelfs.io/sidecar=true`.",
         _of_pod(lambda case, pod: _unmounted(case, pod) and not case.has_driver),
     ),
-    Rule(
+    ProblemRule(
         "image",
         "down",
         "The mount's image cannot be pulled",
         "Correct `mountImage` in the StorageClass or the node settings, or give the namespace {namespace} a pull secret.",
         _of_pod(_not_pulled),
     ),
-    Rule(
+    ProblemRule(
         "no-token",
         "down",
         "The sidecar has no token",
         "The webhook writes it when the claim is bound. See `kubectl -n {driver} logs -l app.kubernetes.io/component=webhook`.",
         _says(r'secret "keelfs-token-\S+ not found'),
     ),
-    Rule(
+    ProblemRule(
         "secret",
         "down",
         "The Secret is missing or wrong",
         "Create the Secret that the class or the PersistentVolume names, with `servers`, `ca.crt`, `tls.crt` and `tls.key`.",
         _says(r"secrets? \S+ (not found|does not exist)|failed to find the secret|the Secret (is|lacks|has|cannot) "),
     ),
-    Rule(
+    ProblemRule(
         "certificate",
         "down",
         "A certificate or token is not accepted",
@@ -216,7 +216,7 @@ RULES: Final = (
             r"|the token (expired|is not valid)"
         ),
     ),
-    Rule(
+    ProblemRule(
         "grant",
         "down",
         "KeelFS refuses the grant",
@@ -224,112 +224,112 @@ RULES: Final = (
         "and snapshots need `--snapshots`.",
         _says(r"has no grant|the grant of|has only the role|\B--quotas"),
     ),
-    Rule(
+    ProblemRule(
         "store",
         "down",
         "The mount cannot use the object store",
         "Check the store, and the bucket's keys in the Secret. Sidecars get no keys, so their volumes need presigned URLs.",
         _says(r"object store"),
     ),
-    Rule(
+    ProblemRule(
         "no-volume",
         "down",
         "The KeelFS volume or directory does not exist",
         "Create it, or correct `volume` and `path` in the StorageClass or the PersistentVolume.",
         _says(r"no (such )?(volume|directory)|(volume|directory) \S+ does not exist|lists the volumes|create the directory on"),
     ),
-    Rule(
+    ProblemRule(
         "servers",
         "down",
         "The metadata servers do not answer",
         "Check the Overview page, `servers` in the Secret, and the network policies.",
         _says(r"no server answers|is the server running|(servers?|service) (at \S+ )?did not answer|no leader"),
     ),
-    Rule(
+    ProblemRule(
         "parameters",
         "down",
         "A setting of the StorageClass or the PersistentVolume is wrong",
         "You can edit `mountOptions`. For any other setting, create it again.",
         _says(r"reference/kubernetes\.md|no mount option"),
     ),
-    Rule(
+    ProblemRule(
         "no-memory",
         "down",
         "The mount keeps running out of memory",
         _MORE_MEMORY,
         _of_pod(_lacks_memory),
     ),
-    Rule(
+    ProblemRule(
         "no-capacity",
         "down",
         "The node has no room for the mount pod",
         "Delete a pod on {node}, lower `mountCpuRequest` and `mountMemoryRequest`, or share mounts with `mountSharing`.",
         _of_pod(_lacks_capacity),
     ),
-    Rule(
+    ProblemRule(
         "crash",
         "down",
         "The mount keeps failing",
         "Read its log with `kubectl -n {namespace} logs {name} --all-containers`.",
         _of_pod(lambda _, pod: next((one.said or True for one in pod.containers if one.waiting == "CrashLoopBackOff"), "")),
     ),
-    Rule(
+    ProblemRule(
         "user-namespace",
         "down",
         "KeelFS does not work in user namespaces",
         "Create the pod again without `hostUsers: false`.",
         _of_pod(lambda case, pod: not pod.started and any(one.reason == "UserNamespaceUnsupported" for one in case.events)),
     ),
-    Rule(
+    ProblemRule(
         "not-mounted",
         "down",
         "The volume cannot be mounted",
         "See `kubectl -n {namespace} describe pod {name}`, and the log of the driver's pod on {node}.",
         lambda case: case.is_starting and next(iter(case.messages), ""),
     ),
-    Rule(
+    ProblemRule(
         "memory",
         "warn",
         "The mount ran out of memory",
         f"Programs pause while it restarts. {_MORE_MEMORY}",
         _of_pod(lambda case, pod: not case.is_starting and _out_of_memory(case, pod)),
     ),
-    Rule(
+    ProblemRule(
         "evicted",
         "warn",
         "The node evicted the mount pod",
         "Free memory or disk space on {node}. Raise `mountMemoryRequest`, or lower `cacheSize`.",
         _of_pod(lambda _, pod: pod.mounted and pod.reason == "Evicted" and (pod.said or True)),
     ),
-    Rule(
+    ProblemRule(
         "token",
         "warn",
         "The sidecar's token could not be renewed",
         "Correct what the message names. The mount works until its token expires.",
         _event("TokenFailed"),
     ),
-    Rule(
+    ProblemRule(
         "taken",
         "warn",
         "Another pod uses the claim",
         "Only one pod can use a ReadWriteOncePod claim. End the other pod, or use a ReadWriteMany claim.",
         _of_pod(lambda _, pod: pod.reason == "Unschedulable" and "ReadWriteOncePod" in pod.said and pod.said),
     ),
-    Rule(
+    ProblemRule(
         "recreated",
         "warn",
         "The mount was lost and created again",
         "Open files were lost. If programs get errors, restart the pod: `kubectl -n {namespace} delete pod {name}`.",
         _event("MountRecreated"),
     ),
-    Rule(
+    ProblemRule(
         "unavailable",
         "warn",
         "The mount was unavailable",
         "Programs wait until it is back. Check the mount pods on {node}.",
         _event("MountUnavailable"),
     ),
-    Rule(
+    ProblemRule(
         "restarted",
         "warn",
         "The mount pod has failed",
@@ -339,35 +339,35 @@ RULES: Final = (
         ),
     ),
     _UPGRADE,
-    Rule(
+    ProblemRule(
         "expiring",
         "warn",
         "The Secret's certificate expires soon",
         "Run `keelfs cluster certs renew`, and update the Secret.",
         _event("CertificateExpiring"),
     ),
-    Rule(
+    ProblemRule(
         "lost",
         "down",
         "The claim's PersistentVolume was deleted",
         "Create the PersistentVolume again with the same name, `volume` and `path`, if its directory still exists.",
         _of_claim(lambda _, claim: claim.phase == "Lost"),
     ),
-    Rule(
+    ProblemRule(
         "missing",
         "down",
         "The claim's directory was moved or removed, or has lost its quota",
         "Restore it. `kubectl -n {namespace} describe pvc {name}` gives its path.",
         _of_claim(lambda _, claim: claim.is_missing),
     ),
-    Rule(
+    ProblemRule(
         "no-class",
         "down",
         "The claim's StorageClass does not exist",
         "Create the class or a PersistentVolume of it, or create the claim again with one from `kubectl get storageclass`.",
         _of_claim(lambda case, claim: case.is_unbound and not (claim.volume or case.storage_class)),
     ),
-    Rule(
+    ProblemRule(
         "not-bound",
         "down",
         "The claim is not bound to the PersistentVolume that it names",
@@ -378,21 +378,21 @@ RULES: Final = (
             )
         ),
     ),
-    Rule(
+    ProblemRule(
         "slow",
         "warn",
         "The claim is still being provisioned",
         "A large clone, or many claims of one namespace, take time. Otherwise, check the servers and the controller's log.",
         lambda case: case.is_unbound and next(filter(_VAGUE.search, case.messages), ""),
     ),
-    Rule(
+    ProblemRule(
         "not-provisioned",
         "down",
         "The claim cannot be provisioned",
         "Correct what the message names. The provisioner tries again by itself.",
         lambda case: case.is_unbound and next(iter(case.messages), ""),
     ),
-    Rule(
+    ProblemRule(
         "pending",
         "down",
         "The claim is pending",
@@ -406,35 +406,35 @@ RULES: Final = (
             )
         ),
     ),
-    Rule(
+    ProblemRule(
         "full",
         "down",
         "The claim is full",
         f"Writes that need more space fail. {_GROW}",
         lambda case: case.own_limit and case.own_limit.is_reached and _used(case.own_limit),
     ),
-    Rule(
+    ProblemRule(
         "outer-full",
         "down",
         "The KeelFS volume or directory of the claim is full",
         "A larger request does not help. Delete files, or raise that limit with `keelfs volume set` or `keelfs quota set`.",
         lambda case: (limit := case.outer_limit) and f"{limit.volume}:/{limit.path}: {_used(limit)}",
     ),
-    Rule(
+    ProblemRule(
         "in-use",
         "warn",
         "The claim is deleted, but pods still use it",
         "They keep their data until they end. Delete them to finish: `kubectl -n {namespace} describe pvc {name}` lists them.",
         _of_claim(lambda case, claim: claim.deleted_s and case.users),
     ),
-    Rule(
+    ProblemRule(
         "not-expanded",
         "warn",
         "The claim cannot be expanded",
         "It keeps its old size. Correct what the message names. The resizer tries again by itself.",
         _of_claim(lambda case, claim: claim.is_resizing and _event("VolumeResizeFailed")(case)),
     ),
-    Rule(
+    ProblemRule(
         "nearly-full",
         "warn",
         "The claim is nearly full",
@@ -444,10 +444,10 @@ RULES: Final = (
 )
 
 
-def diagnose(case: Case) -> Problem | None:
+def diagnose(case: Case) -> Diagnosis | None:
     """A mount pod that has not taken over yet stops no program, whatever is wrong with it."""
     for rule in RULES:
         if found := rule.evidence(case):
             evidence = found if isinstance(found, str) else ""
-            return Problem(_UPGRADE, evidence or rule.cause) if case.has_predecessor else Problem(rule, evidence)
+            return Diagnosis(_UPGRADE, evidence or rule.cause) if case.has_predecessor else Diagnosis(rule, evidence)
     return None

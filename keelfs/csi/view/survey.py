@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from keelfs.csi.parameters import in_snapshot
-from keelfs.csi.view.rules import RULES, Case, Problem, diagnose
+from keelfs.csi.view.rules import RULES, Case, Diagnosis, diagnose
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from keelfs.csi.view.records import Claim, Event, Limit, Mounted, Node, Pod, StorageClass, Volume
+    from keelfs.csi.view.records import Claim, Limit, Mounted, Node, PersistentVolume, Pod, StorageClass, WarningEvent
 
 T = TypeVar("T")
 
@@ -24,14 +24,14 @@ _RANKS: Final = {rule.key: (rule.level != "down", at) for at, rule in enumerate(
 _NO_PROBLEM: Final = (True, len(RULES))
 
 
-class Records(NamedTuple):
+class ClusterRecords(NamedTuple):
     pods: Collection[Pod] = ()
     claims: Collection[Claim] = ()
-    volumes: Collection[Volume] = ()
+    volumes: Collection[PersistentVolume] = ()
     classes: Collection[StorageClass] = ()
     nodes: Collection[Node] = ()
     with_driver: Collection[str] = ()  # names of nodes
-    events: Collection[Event] = ()
+    events: Collection[WarningEvent] = ()
 
 
 @dataclass(slots=True)
@@ -43,12 +43,12 @@ class Row(Generic[T]):
     name: str
     node: str
     record: T
-    problem: Problem | None = None
+    problem: Diagnosis | None = None
     source: Row[Any] | None = None  # of the problem, if that is another row
     claims: Sequence[Row[Claim]] = ()  # of a pod or a mount pod
     mounts: Sequence[Row[Pod]] = ()  # of a pod or a node
     pods: int = 0  # that use the claim, the mount pod or the node
-    volume: Volume | None = None  # of a claim
+    volume: PersistentVolume | None = None  # of a claim
     has_driver: bool = False  # of a node
 
     @property
@@ -68,7 +68,7 @@ class Row(Generic[T]):
         return any(text in name for name in names)
 
 
-def _places(volume: Volume) -> list[tuple[str, str]]:
+def _places(volume: PersistentVolume) -> list[tuple[str, str]]:
     """The directories whose limits apply to it: its own, and those above."""
     if in_snapshot(volume.path):
         return []
@@ -76,7 +76,7 @@ def _places(volume: Volume) -> list[tuple[str, str]]:
     return [(volume.volume, "/".join(names[:depth])) for depth in range(len(names), -1, -1)]
 
 
-class Finding(NamedTuple):
+class ProblemGroup(NamedTuple):
     """All rows with one problem."""
 
     example: Row[Any]
@@ -96,14 +96,14 @@ class Survey:
     """`tables`: the rows of each, those with problems first. `driver`: the driver's namespace; pods elsewhere only pretend
     to be mount pods."""
 
-    def __init__(self, records: Records, limits: Collection[Limit], driver: str, now_s: float) -> None:
+    def __init__(self, records: ClusterRecords, limits: Collection[Limit], driver: str, now_s: float) -> None:
         self.now_s: Final = now_s
         self._nodes = {one.name: one for one in records.nodes}
         self._with_driver = set(records.with_driver)
-        self._events: defaultdict[str, list[Event]] = defaultdict(list)
+        self._events: defaultdict[str, list[WarningEvent]] = defaultdict(list)
         for event in sorted(records.events, key=lambda one: -one.last_s):
             self._events[event.about].append(event)
-        self._shown_events: list[Row[Event]] = []
+        self._shown_events: list[Row[WarningEvent]] = []
         applications = [pod for pod in records.pods if pod.mounted is None or pod.namespace != driver]
         claims = self._claims(records, applications, limits)
         mounts = self._mounts([pod for pod in records.pods if pod.mounted and pod.namespace == driver], claims.values())
@@ -121,15 +121,15 @@ class Survey:
         self.claims_by_place: Final = {(row.volume.volume, row.volume.path): row for row in claims.values() if row.volume}
         self.mounts_by_name: Final = {row.name: row for row in mounts if row.claims}
 
-    def findings(self, namespace: str) -> list[Finding]:
+    def findings(self, namespace: str) -> list[ProblemGroup]:
         """The most serious first. `namespace`: "" for all."""
-        found: dict[tuple[bool, int], Finding] = {}
+        found: dict[tuple[bool, int], ProblemGroup] = {}
         for table, rows in self.tables.items():
             for row in rows:
                 if row.problem is None:
                     break
                 if namespace in ("", row.namespace):
-                    found.setdefault(row.rank, Finding(row.source or row, Counter())).counts[table] += 1
+                    found.setdefault(row.rank, ProblemGroup(row.source or row, Counter())).counts[table] += 1
         return [found[rank] for rank in sorted(found)]
 
     def select(self, table: str, namespace: str, text: str, problem: str) -> list[Row[Any]]:
@@ -141,7 +141,7 @@ class Survey:
             rows = [row for row in rows if row.problem and row.problem.rule.key == problem]
         return [row for row in rows if row.mentions(text)] if text else rows
 
-    def _claims(self, records: Records, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
+    def _claims(self, records: ClusterRecords, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
         """Those of KeelFS, and pending ones without an existing class, which may be meant for it."""
         volumes, classes = {one.name: one for one in records.volumes}, {one.name: one for one in records.classes}
         users = Counter((pod.namespace, name) for pod in pods if pod.phase != "Failed" for name in pod.claims)
@@ -234,7 +234,7 @@ class Survey:
             for name, node in self._nodes.items()
         ]
 
-    def _events_of(self, about: Pod | Claim, node: str) -> Sequence[Event]:
+    def _events_of(self, about: Pod | Claim, node: str) -> Sequence[WarningEvent]:
         events = self._events.get(about.uid, ())
         own = [one for one in events if one.namespace == about.namespace]  # anyone can write events in their own namespace
         self._shown_events += (Row("events", about.namespace, about.name, node, one) for one in own)

@@ -16,10 +16,10 @@ from keelfs.base.log import get_logger
 from keelfs.gateway.record import CHECKSUM, META, STANDARD
 from keelfs.gateway.s3 import bucket_calls, multipart_calls, object_calls
 from keelfs.gateway.s3.body import Body
-from keelfs.gateway.s3.call import Call
+from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error, translated
-from keelfs.gateway.s3.request import Reply, Request, document, elements, split
-from keelfs.gateway.s3.signature import UNSIGNED, Signer, signature_of
+from keelfs.gateway.s3.request import Reply, S3Request, document, elements, split
+from keelfs.gateway.s3.signature import UNSIGNED, SignatureChecker, signature_of
 from keelfs.gateway.serving import abort_connection, begin, is_gone, respond
 from keelfs.gateway.traffic import notes_of
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 #: By the method, what the path names, and the parameters that choose the operation. Metrics and the access log show the names.
-ROUTES: Final[dict[tuple[str, ...], Callable[[Call], Awaitable[Reply]]]] = {
+ROUTES: Final[dict[tuple[str, ...], Callable[[S3Call], Awaitable[Reply]]]] = {
     ("GET", "service"): bucket_calls.list_buckets,
     ("PUT", "bucket"): bucket_calls.create_bucket,
     ("HEAD", "bucket"): bucket_calls.head_bucket,
@@ -82,7 +82,7 @@ _HEADERS: Final[dict[str, tuple[str, ...]]] = {
 }
 
 
-def handler_of(request: Request, bucket: bytes, key: bytes) -> Callable[[Call], Awaitable[Reply]]:
+def handler_of(request: S3Request, bucket: bytes, key: bytes) -> Callable[[S3Call], Awaitable[Reply]]:
     """Raises S3Error."""
     others = {name: value for name, value in request.query.items() if name not in _PARAMETERS}
     hoisted = {name: others.pop(name) for name in list(others) if name.lower().startswith("x-amz-")}
@@ -132,12 +132,12 @@ class S3Gateway:
             await _stream(scope, send, reply)
 
     async def _handle(self, scope: Scope, receive: Receive, stack: contextlib.ExitStack) -> Reply:
-        request, now_s = Request.of(scope), self._clock()
+        request, now_s = S3Request.of(scope), self._clock()
         fields = signature_of(request, now_s)
         tenant = self._tenants.get(fields.key)
         if tenant is None:
             raise S3Error("InvalidAccessKeyId", "the gateway does not know this access key")
-        signer = Signer(fields, tenant.key.secret)
+        signer = SignatureChecker(fields, tenant.key.secret)
         signer.require_request(request)
         notes_of(scope).key = fields.key
         bucket, key = split(request.path)
@@ -146,7 +146,7 @@ class S3Gateway:
         stack.enter_context(tenant.admitted())
         body = Body(request.headers_with_checksums, receive, fields.payload, signer)
         tree, uploads = await tenant.connected()
-        return await handler(Call(request, body, tenant.key, tree, uploads, bucket, key, now_s, time.monotonic(), stack))
+        return await handler(S3Call(request, body, tenant.key, tree, uploads, bucket, key, now_s, time.monotonic(), stack))
 
 
 async def _stream(scope: Scope, send: Send, reply: Reply) -> None:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from starlette.types import Receive
 
     from keelfs.base.buffers import Buffer
-    from keelfs.gateway.s3.signature import Signer
+    from keelfs.gateway.s3.signature import SignatureChecker
 
 _LINE_MAX: Final = 256
 _TRAILERS_MAX: Final = 8
@@ -67,7 +67,7 @@ _ALGORITHMS: Final[dict[str, Callable[[], Any]]] = {
 _NO_VALUES: Final = (f"{CHECKSUM}algorithm", f"{CHECKSUM}mode", f"{CHECKSUM}type")
 
 
-class Digests:
+class BodyDigests:
     """The MD5 of some data, and the checksums that these headers announce."""
 
     def __init__(self, headers: Mapping[str, str], *, sha256: bool = False) -> None:
@@ -104,20 +104,22 @@ class Digests:
 class Body:
     """All methods raise S3Error, and FsError if the connection ends."""
 
-    def __init__(self, headers: Mapping[str, str], receive: Receive, payload: str, signer: Signer) -> None:
+    def __init__(self, headers: Mapping[str, str], receive: Receive, payload: str, signer: SignatureChecker) -> None:
         self._headers, self._receive, self._payload, self._signer = headers, receive, payload, signer
         self._buffer = bytearray()
         self._has_more = True
         self._trailers: dict[str, str] = {}
 
-    def digests(self, *, checksums: bool = True) -> Digests:
+    def digests(self, *, checksums: bool = True) -> BodyDigests:
         """For `pieces`."""
-        return Digests(self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED)
+        return BodyDigests(
+            self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED
+        )
 
     async def whole(self, most: int, *, checksums: bool = True) -> bytes:
         return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), most)])
 
-    async def pieces(self, digests: Digests, most: int) -> AsyncIterator[bytes]:
+    async def pieces(self, digests: BodyDigests, most: int) -> AsyncIterator[bytes]:
         """At most `most` bytes. They are verified only when the iteration has ended."""
         is_chunked = self._payload in _CHUNKED
         declared = self._headers.get("x-amz-decoded-content-length" if is_chunked else "content-length")

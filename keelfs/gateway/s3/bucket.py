@@ -19,9 +19,9 @@ from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.gateway import record
-from keelfs.gateway.record import ATTRIBUTE, Record
+from keelfs.gateway.record import ATTRIBUTE, ObjectRecord
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.tree import GONE, Condition, File, Names, Tree, ignoring, is_name
+from keelfs.gateway.tree import GONE, Condition, GatewayFile, Names, Tree, ignoring, is_name
 
 IMPLICIT: Final = b"implicit"
 EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()
@@ -48,12 +48,12 @@ class Bucket:
         found = await self.tree.find(self.names(key))
         return found if found is not None and is_directory(found) == key.endswith(b"/") else None
 
-    async def directory_record(self, directory: Attr, *, is_empty: bool) -> Record | None:
+    async def directory_record(self, directory: Attr, *, is_empty: bool) -> ObjectRecord | None:
         """None unless the directory is a key."""
         value = await self.tree.attribute(directory, ATTRIBUTE)
         if value in (b"", IMPLICIT) and not is_empty:
             return None
-        return Record(EMPTY_ETAG, record.decode(value, directory).headers)
+        return ObjectRecord(EMPTY_ETAG, record.decode(value, directory).headers)
 
     def condition(self, headers: Mapping[str, str]) -> Condition:
         async def require(old: Attr | None) -> None:
@@ -66,7 +66,7 @@ class Bucket:
 
     # writing
 
-    async def unnamed(self, key: bytes) -> File:
+    async def unnamed(self, key: bytes) -> GatewayFile:
         """A new file for this key, in the nearest directory that exists."""
         if key.endswith(b"/"):
             raise S3Error("InvalidArgument", "a key that ends with a slash is a directory, and can only be put without data")
@@ -75,7 +75,7 @@ class Bucket:
                 return await self.tree.unnamed(await self._parent(key, create=False))
         raise FsError(errno.EAGAIN, "others keep removing the directory")
 
-    async def publish(self, file: File, key: bytes, made: Record, condition: Condition) -> Record:
+    async def publish(self, file: GatewayFile, key: bytes, made: ObjectRecord, condition: Condition) -> ObjectRecord:
         """Returns the record that the object has."""
         await file.sync()
         if self.tree.may_change:
@@ -83,7 +83,7 @@ class Bucket:
         elif any(name.startswith(record.META) for name in made.headers):
             raise S3Error("AccessDenied", "an append-only grant cannot store x-amz-meta- headers")
         else:
-            made = Record(record.derived_etag(file.attr))
+            made = ObjectRecord(record.derived_etag(file.attr))
         await self._in_parent(key, lambda parent, name: self.tree.publish(file, parent, name, condition))
         return made
 
@@ -91,7 +91,7 @@ class Bucket:
         async def put(parent: Attr, name: bytes) -> None:
             directory, _ = await self._subdirectory(parent, name)
             if self.tree.may_change:
-                await self.tree.set_attribute(directory, ATTRIBUTE, Record(EMPTY_ETAG, headers).encode(directory))
+                await self.tree.set_attribute(directory, ATTRIBUTE, ObjectRecord(EMPTY_ETAG, headers).encode(directory))
 
         if not self.tree.may_change and await self.find(key) is not None:
             raise S3Error("AccessDenied", "the grant does not allow changes")

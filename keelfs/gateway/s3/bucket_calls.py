@@ -9,9 +9,9 @@ from typing import Final
 from urllib.parse import quote
 
 from keelfs.client.attr import Attr
-from keelfs.gateway.s3.call import Call
+from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.s3.listing import Page
+from keelfs.gateway.s3.listing import KeyPage
 from keelfs.gateway.s3.request import Reply, document, elements, nested, timestamp
 from keelfs.gateway.tree import ignoring
 
@@ -21,13 +21,13 @@ _CONFIGURATION_MAX: Final = 64 << 10
 _BUCKET: Final = re.compile(rb"(?![0-9]+(\.[0-9]+){3}$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 
 
-async def _top(call: Call) -> Attr:
+async def _top(call: S3Call) -> Attr:
     top = await call.tree.find(())
     assert top is not None
     return top
 
 
-async def list_buckets(call: Call) -> Reply:
+async def list_buckets(call: S3Call) -> Reply:
     top = await _top(call)
     found = {call.access.bucket.encode(): top} if call.access.bucket else await call.tree.members(top, BUCKETS_MAX, files=False)
     buckets = (
@@ -38,7 +38,7 @@ async def list_buckets(call: Call) -> Reply:
     return document("ListAllMyBucketsResult", [call.owner(), nested("Buckets", *buckets)])
 
 
-async def create_bucket(call: Call) -> Reply:
+async def create_bucket(call: S3Call) -> Reply:
     """As in us-east-1, it is no error if the bucket exists."""
     await call.body.whole(_CONFIGURATION_MAX)
     if call.access.bucket and call.bucket_name != call.access.bucket.encode():
@@ -52,7 +52,7 @@ async def create_bucket(call: Call) -> Reply:
     return Reply(headers={"location": f"/{quote(call.bucket_name)}"})
 
 
-async def delete_bucket(call: Call) -> Reply:
+async def delete_bucket(call: S3Call) -> Reply:
     if not (await call.bucket()).top:
         raise S3Error("AccessDenied", "the bucket is the directory of this access key")
     await call.tree.remove_directory(await _top(call), call.bucket_name)
@@ -62,22 +62,22 @@ async def delete_bucket(call: Call) -> Reply:
     return Reply(204)
 
 
-async def head_bucket(call: Call) -> Reply:
+async def head_bucket(call: S3Call) -> Reply:
     await call.bucket()
     return Reply(headers={"x-amz-bucket-region": "us-east-1"})
 
 
-async def get_location(call: Call) -> Reply:
+async def get_location(call: S3Call) -> Reply:
     await call.bucket()
     return document("LocationConstraint", [])
 
 
-async def get_versioning(call: Call) -> Reply:
+async def get_versioning(call: S3Call) -> Reply:
     await call.bucket()
     return document("VersioningConfiguration", [])
 
 
-async def list_objects(call: Call) -> Reply:
+async def list_objects(call: S3Call) -> Reply:
     query = call.request.query
     if query.get("list-type") == "2":
         return await _list_objects_v2(call)
@@ -87,7 +87,7 @@ async def list_objects(call: Call) -> Reply:
     return _result("ListBucketResult", call, page, more, "Contents", call.owner())
 
 
-async def _list_objects_v2(call: Call) -> Reply:
+async def _list_objects_v2(call: S3Call) -> Reply:
     query = call.request.query
     token, start = query.get("continuation-token"), query.get("start-after")
     try:
@@ -104,7 +104,7 @@ async def _list_objects_v2(call: Call) -> Reply:
     return _result("ListBucketResult", call, page, more, "Contents", call.owner() if query.get("fetch-owner") == "true" else "")
 
 
-async def list_versions(call: Call) -> Reply:
+async def list_versions(call: S3Call) -> Reply:
     """As in a bucket without versioning, each object has one version, "null"."""
     marker = call.request.query.get("key-marker", "").encode()
     page = await _page(call, marker)
@@ -114,21 +114,21 @@ async def list_versions(call: Call) -> Reply:
     return _result("ListVersionsResult", call, page, more, "Version", elements(VersionId="null", IsLatest=True) + call.owner())
 
 
-def shown(call: Call, key: bytes) -> str:
+def shown(call: S3Call, key: bytes) -> str:
     """XML cannot hold every key, so most clients ask for URL encoding."""
     return quote(key) if "encoding-type" in call.request.query else key.decode()
 
 
-async def _page(call: Call, last: bytes) -> Page:
+async def _page(call: S3Call, last: bytes) -> KeyPage:
     query = call.request.query
     most = min(call.request.number("max-keys", PAGE_MAX), PAGE_MAX)
     prefix, delimiter = query.get("prefix", "").encode(), query.get("delimiter", "").encode()
-    page = Page(await call.bucket(), prefix, delimiter, last, most)
+    page = KeyPage(await call.bucket(), prefix, delimiter, last, most)
     await page.fill()
     return page
 
 
-def _result(name: str, call: Call, page: Page, more: str, element: str, of_each: str) -> Reply:
+def _result(name: str, call: S3Call, page: KeyPage, more: str, element: str, of_each: str) -> Reply:
     head = elements(
         Name=call.bucket_name,
         Prefix=shown(call, page.prefix),

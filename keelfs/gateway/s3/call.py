@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
     from keelfs.gateway.keys import AccessKey
     from keelfs.gateway.s3.body import Body
-    from keelfs.gateway.s3.request import Request
+    from keelfs.gateway.s3.request import S3Request
     from keelfs.gateway.s3.uploads import Uploads
     from keelfs.gateway.tree import Tree
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
-    request: Request
+class S3Call:
+    request: S3Request
     body: Body
     access: AccessKey
     tree: Tree

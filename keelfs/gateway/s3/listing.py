@@ -18,7 +18,7 @@ from keelfs.gateway.tree import GONE, ignoring
 _END: Final = b"\xff"  # after every key: UTF-8 does not have this byte
 
 
-class Listed(NamedTuple):
+class ListedKey(NamedTuple):
     key: bytes
     size: int
     mtime_s: int
@@ -33,7 +33,7 @@ class _Level(NamedTuple):
 
 
 @dataclass(slots=True)
-class Page:
+class KeyPage:
     """One page. Give the question, and call `fill`."""
 
     bucket: Bucket
@@ -42,7 +42,7 @@ class Page:
     last: bytes  # the page begins after this key or common prefix; afterwards, the next page does
     most: int
 
-    objects: list[Listed] = field(default_factory=list)
+    objects: list[ListedKey] = field(default_factory=list)
     prefixes: list[bytes] = field(default_factory=list)
     is_truncated: bool = False
     _after: bytes = b""
@@ -89,7 +89,7 @@ class Page:
                 is_empty = await self.bucket.tree.first(directory, names, b"") is None
                 own = await self.bucket.directory_record(directory, is_empty=is_empty)
                 if own is not None and self._has_capacity(base):
-                    self.objects.append(Listed(base, 0, directory.fields.mtime_s, own.etag))
+                    self.objects.append(ListedKey(base, 0, directory.fields.mtime_s, own.etag))
             return [_Level(directory, base, names, b"")]
         return []
 
@@ -116,8 +116,8 @@ class Page:
             self._files.append((directory, item, key))
         return None
 
-    async def _describe(self, directory: Attr, item: DirItem, key: bytes) -> Listed | None:
+    async def _describe(self, directory: Attr, item: DirItem, key: bytes) -> ListedKey | None:
         found = await self.bucket.tree.listed(directory, item)
         if found is None or is_directory(found):
             return None
-        return Listed(key, found.fields.size, found.fields.mtime_s, (await record_of(self.bucket.tree, found)).etag)
+        return ListedKey(key, found.fields.size, found.fields.mtime_s, (await record_of(self.bucket.tree, found)).etag)

@@ -10,33 +10,33 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
-from keelfs.gateway.record import CHECKSUM, Record, parts_of, record_of
-from keelfs.gateway.s3.body import Digests
+from keelfs.gateway.record import CHECKSUM, ObjectRecord, parts_of, record_of
+from keelfs.gateway.s3.body import BodyDigests
 from keelfs.gateway.s3.bucket import Bucket
 from keelfs.gateway.s3.bucket_calls import PAGE_MAX, shown
-from keelfs.gateway.s3.call import Call
+from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, part_number_of, receive_into
 from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
-from keelfs.gateway.s3.uploads import Part, Upload
-from keelfs.gateway.tree import GONE, File, ignoring
+from keelfs.gateway.s3.uploads import MultipartUpload, UploadPart
+from keelfs.gateway.tree import GONE, GatewayFile, ignoring
 
 PART_MIN: Final = 5 << 20
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
 
 
-def _upload(call: Call) -> Upload:
+def _upload(call: S3Call) -> MultipartUpload:
     return call.uploads.get(call.request.query["uploadId"], call.bucket_name, call.key, call.monotonic_s)
 
 
-async def create_upload(call: Call) -> Reply:
+async def create_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
     (await bucket.unnamed(call.key)).close()  # a bad key or a missing right fails now
     upload = call.uploads.begin(call.bucket_name, call.key, kept_headers(call), call.now_s, call.monotonic_s)
     return document("InitiateMultipartUploadResult", [elements(Bucket=call.bucket_name, Key=call.key, UploadId=upload.id)])
 
 
-async def upload_part(call: Call) -> Reply:
+async def upload_part(call: S3Call) -> Reply:
     bucket, upload, part_number = await call.bucket(), _upload(call), part_number_of(call)
     is_copy = "x-amz-copy-source" in call.request.headers
     with contextlib.ExitStack() as stack:
@@ -44,14 +44,14 @@ async def upload_part(call: Call) -> Reply:
         etag, checksums = (await _copy_into(call, file), {}) if is_copy else await receive_into(call, file)
         await file.sync()
         async with upload.turn:
-            call.uploads.add(_upload(call), part_number, Part(file, etag, checksums))
+            call.uploads.add(_upload(call), part_number, UploadPart(file, etag, checksums))
         stack.pop_all()
     if is_copy:
         return document("CopyPartResult", [elements(LastModified=timestamp(call.now_s), ETag=f'"{etag}"')])
     return Reply(headers={"etag": f'"{etag}"', **checksums})
 
 
-async def _copy_into(call: Call, file: File) -> str:
+async def _copy_into(call: S3Call, file: GatewayFile) -> str:
     """Returns an ETag. It is not the MD5 of the bytes, because they are shared without being read."""
     found, source = await copy_source(call)
     start, stop = 0, 0 if source is None else source.size
@@ -67,7 +67,7 @@ async def _copy_into(call: Call, file: File) -> str:
     return hashlib.sha256(f"{found.etag} {start} {stop}".encode()).hexdigest()[:32]
 
 
-async def complete_upload(call: Call) -> Reply:
+async def complete_upload(call: S3Call) -> Reply:
     bucket = await call.bucket()
     listed = parsed(await call.body.whole(XML_MAX, checksums=False)).findall("{*}Part")
     try:
@@ -75,14 +75,14 @@ async def complete_upload(call: Call) -> Reply:
             made = await _complete(call, bucket, _upload(call), listed)
     except S3Error as error:
         found = await bucket.find(call.key) if error.code == "NoSuchUpload" else None
-        made = Record("") if found is None else await record_of(call.tree, found)
+        made = ObjectRecord("") if found is None else await record_of(call.tree, found)
         if not made.upload or made.upload != call.request.query["uploadId"]:  # else the client repeats its request
             raise
     result = elements(Location=quote(call.request.path), Bucket=call.bucket_name, Key=call.key, ETag=f'"{made.etag}"')
     return document("CompleteMultipartUploadResult", [result])
 
 
-async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Element]) -> Record:
+async def _complete(call: S3Call, bucket: Bucket, upload: MultipartUpload, listed: list[Element]) -> ObjectRecord:
     parts, asked = _chosen(upload, listed), call.request.headers
     md5 = hashlib.md5(b"".join(bytes.fromhex(part.etag) for part in parts), usedforsecurity=False)
     size = sum(part.file.size for part in parts)
@@ -94,7 +94,7 @@ async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Ele
                 await file.append_from(part.file, 0, part.file.size)
             await file.sync()
             headers, sizes = upload.headers | await _checksums(call, file), parts_of(part.file.size for part in parts)
-            made = Record(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
+            made = ObjectRecord(f"{md5.hexdigest()}-{len(parts)}", headers, upload.id, sizes)
             made = await bucket.publish(file, call.key, made, bucket.condition(asked))
             call.uploads.end(upload)
             return made
@@ -102,7 +102,7 @@ async def _complete(call: Call, bucket: Bucket, upload: Upload, listed: list[Ele
         raise S3Error("NoSuchUpload", "the parts were lost when the gateway's session ended; upload again")
 
 
-def _chosen(upload: Upload, listed: list[Element]) -> list[Part]:
+def _chosen(upload: MultipartUpload, listed: list[Element]) -> list[UploadPart]:
     numbers = [number(one.findtext("{*}PartNumber", "").strip(), "PartNumber") for one in listed]
     if not numbers:
         raise S3Error("MalformedXML", "the request names no part")
@@ -119,10 +119,10 @@ def _chosen(upload: Upload, listed: list[Element]) -> list[Part]:
     return parts
 
 
-async def _checksums(call: Call, file: File) -> dict[str, str]:
+async def _checksums(call: S3Call, file: GatewayFile) -> dict[str, str]:
     """If the client gives a checksum of the whole object, the object is read for it."""
     asked = call.request.headers_with_checksums
-    digests = Digests(asked)
+    digests = BodyDigests(asked)
     if digests.checksums:
         if asked.get(f"{CHECKSUM}type") == "COMPOSITE" or any("-" in asked.get(name, "") for name in digests.checksums):
             raise S3Error("NotImplemented", "a checksum of the parts' checksums is not supported; each part was verified")
@@ -132,14 +132,14 @@ async def _checksums(call: Call, file: File) -> dict[str, str]:
     return digests.checksums
 
 
-async def abort_upload(call: Call) -> Reply:
+async def abort_upload(call: S3Call) -> Reply:
     await call.bucket()
     async with _upload(call).turn:
         call.uploads.end(_upload(call))
     return Reply(204)
 
 
-async def list_parts(call: Call) -> Reply:
+async def list_parts(call: S3Call) -> Reply:
     await call.bucket()
     upload, request = _upload(call), call.request
     after, most = request.number("part-number-marker", 0), min(request.number("max-parts", PAGE_MAX), PAGE_MAX)
@@ -159,7 +159,7 @@ async def list_parts(call: Call) -> Reply:
     return document("ListPartsResult", inner)
 
 
-async def list_uploads(call: Call) -> Reply:
+async def list_uploads(call: S3Call) -> Reply:
     """One page holds all uploads of an access key, unless the client asks for fewer."""
     await call.bucket()
     query, most = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)

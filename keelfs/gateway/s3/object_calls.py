@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote_to_bytes
 
 from keelfs.base.errors import FsError
-from keelfs.gateway.record import CHECKSUM, META, PARTS_MAX, STANDARD, Parts, Record, is_value, matches, record_of
+from keelfs.gateway.record import CHECKSUM, META, PARTS_MAX, STANDARD, ObjectRecord, Parts, is_value, matches, record_of
 from keelfs.gateway.s3.bucket import EMPTY_ETAG
 from keelfs.gateway.s3.errors import S3Error, translated
 from keelfs.gateway.s3.request import Reply, clamped, document, elements, nested, parsed, split, timestamp
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
     from keelfs.client.attr import Attr
     from keelfs.gateway.s3.bucket import Bucket
-    from keelfs.gateway.s3.call import Call
-    from keelfs.gateway.tree import File
+    from keelfs.gateway.s3.call import S3Call
+    from keelfs.gateway.tree import GatewayFile
 
 BODY_MAX: Final = 5 << 30
 XML_MAX: Final = 4 << 20
@@ -39,8 +39,8 @@ _CONDITIONS: Final = ("if-match", "if-none-match")
 # reading
 
 
-async def _object(call: Call, bucket: Bucket, key: bytes, *, opened: bool) -> tuple[Attr, Record, File | None]:
-    """A directory has no File."""
+async def _object(call: S3Call, bucket: Bucket, key: bytes, *, opened: bool) -> tuple[Attr, ObjectRecord, GatewayFile | None]:
+    """A directory has no GatewayFile."""
     file = await bucket.tree.open_path(bucket.names(key)) if opened and not key.endswith(b"/") else None
     if file is not None:
         call.stack.enter_context(file)
@@ -82,7 +82,7 @@ def _range(header: str, size: int) -> tuple[int, int] | None:
     return start, min(size, int(found[2]) + 1) if found[1] and found[2] else size
 
 
-def part_number_of(call: Call) -> int:
+def part_number_of(call: S3Call) -> int:
     number = call.request.number("partNumber", 0)
     if not 0 < number <= PARTS_MAX:
         raise S3Error("InvalidArgument", f"parts have the numbers 1 to {PARTS_MAX}")
@@ -99,11 +99,11 @@ def _part(parts: Parts, number: int) -> tuple[int, int]:
     raise S3Error("InvalidPartNumber", f"the last part of the object has the number {passed}")
 
 
-async def head_object(call: Call) -> Reply:
+async def head_object(call: S3Call) -> Reply:
     return await get_object(call)
 
 
-async def get_object(call: Call) -> Reply:
+async def get_object(call: S3Call) -> Reply:
     asked, number = call.request.headers, part_number_of(call) if "partNumber" in call.request.query else 0
     if number and "range" in asked:
         raise S3Error("InvalidRequest", "give either a Range or a partNumber")
@@ -139,7 +139,7 @@ def _header_value(parameter: str) -> str:
     return value
 
 
-async def get_tagging(call: Call) -> Reply:
+async def get_tagging(call: S3Call) -> Reply:
     """Objects have no tags, but the AWS command line asks for them before it copies."""
     await _object(call, await call.bucket(), call.key, opened=False)
     return document("Tagging", [nested("TagSet")])
@@ -148,7 +148,7 @@ async def get_tagging(call: Call) -> Reply:
 # writing
 
 
-def kept_headers(call: Call) -> dict[str, str]:
+def kept_headers(call: S3Call) -> dict[str, str]:
     """The headers that are stored with an object. A presigned URL may have its metadata in the query."""
     query = {name.lower(): _header_value(value) for name, value in call.request.query.items() if name.lower().startswith(META)}
     kept = query | {name: value for name, value in call.request.headers.items() if name in STANDARD or name.startswith(META)}
@@ -162,7 +162,7 @@ def kept_headers(call: Call) -> dict[str, str]:
     return kept
 
 
-async def receive_into(call: Call, file: File) -> tuple[str, dict[str, str]]:
+async def receive_into(call: S3Call, file: GatewayFile) -> tuple[str, dict[str, str]]:
     """Returns the MD5 and the checksums."""
     if not {"content-length", "transfer-encoding"} & call.request.headers.keys():
         raise S3Error("MissingContentLength", "the request needs a Content-Length")
@@ -177,7 +177,7 @@ def _refuse_conditions(headers: Mapping[str, str], key: bytes) -> None:
         raise S3Error("NotImplemented", "a key that ends with a slash is a directory, and cannot be changed on a condition")
 
 
-async def put_object(call: Call) -> Reply:
+async def put_object(call: S3Call) -> Reply:
     bucket, asked = await call.bucket(), call.request.headers
     _refuse_conditions(asked, call.key)
     if _SOURCE in asked:
@@ -189,18 +189,18 @@ async def put_object(call: Call) -> Reply:
         return Reply(headers={"etag": f'"{EMPTY_ETAG}"'})
     with await bucket.unnamed(call.key) as file:
         etag, checksums = await receive_into(call, file)
-        made = await bucket.publish(file, call.key, Record(etag, headers | checksums), bucket.condition(asked))
+        made = await bucket.publish(file, call.key, ObjectRecord(etag, headers | checksums), bucket.condition(asked))
     return Reply(headers={"etag": f'"{made.etag}"', **checksums})
 
 
-def _source_of(call: Call) -> tuple[bytes, bytes]:
+def _source_of(call: S3Call) -> tuple[bytes, bytes]:
     path, _, version = call.request.headers[_SOURCE].partition("?")
     if version not in ("", "versionId=null"):
         raise S3Error("NoSuchVersion", "objects have no versions")
     return split(unquote_to_bytes(path.encode("latin-1")))
 
 
-async def copy_source(call: Call) -> tuple[Record, File | None]:
+async def copy_source(call: S3Call) -> tuple[ObjectRecord, GatewayFile | None]:
     name, key = _source_of(call)
     attr, found, file = await _object(call, await call.bucket(name), key, opened=True)
     if not _is_modified(call.request.headers, f"{_SOURCE}-", attr, found.etag):
@@ -208,7 +208,7 @@ async def copy_source(call: Call) -> tuple[Record, File | None]:
     return found, file
 
 
-async def _copy_object(call: Call, bucket: Bucket) -> Reply:
+async def _copy_object(call: S3Call, bucket: Bucket) -> Reply:
     """The copy shares the source's blocks."""
     made, source = await copy_source(call)
     if call.request.headers.get("x-amz-metadata-directive") == "REPLACE":
@@ -229,14 +229,14 @@ async def _copy_object(call: Call, bucket: Bucket) -> Reply:
 # deleting
 
 
-async def delete_object(call: Call) -> Reply:
+async def delete_object(call: S3Call) -> Reply:
     bucket = await call.bucket()
     _refuse_conditions(call.request.headers, call.key)
     await bucket.delete(call.key, bucket.condition(call.request.headers))
     return Reply(204)
 
 
-async def delete_objects(call: Call) -> Reply:
+async def delete_objects(call: S3Call) -> Reply:
     bucket = await call.bucket()
     asked = parsed(await call.body.whole(XML_MAX))
     objects = asked.findall("{*}Object")

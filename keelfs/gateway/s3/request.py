@@ -27,14 +27,14 @@ _ESCAPED: Final = {code: f"&#{code};" for code in (*range(32), *b"&<>")}
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class S3Request:
     method: str
     path: bytes  # decoded
     query: dict[str, str]
     headers: dict[str, str]  # by lowercase name; each byte is one character
 
     @classmethod
-    def of(cls, scope: Scope) -> Request:
+    def of(cls, scope: Scope) -> S3Request:
         """Raises S3Error."""
         headers: dict[str, str] = {}
         for raw_name, raw_value in scope["headers"]:

@@ -14,7 +14,7 @@ from urllib.parse import quote
 from keelfs.gateway.s3.errors import S3Error
 
 if TYPE_CHECKING:
-    from keelfs.gateway.s3.request import Request
+    from keelfs.gateway.s3.request import S3Request
 
 ALGORITHM: Final = "AWS4-HMAC-SHA256"
 UNSIGNED: Final = "UNSIGNED-PAYLOAD"
@@ -38,7 +38,7 @@ class SignatureFields:
     payload: str  # the SHA-256 of the body, or the name of a way to send it
 
 
-class Signer:
+class SignatureChecker:
     """Checks the signatures of one request. Each chunk's signature depends on the one before."""
 
     def __init__(self, fields: SignatureFields, secret: str) -> None:
@@ -56,7 +56,7 @@ class Signer:
             )
         self._previous = signature
 
-    def require_request(self, request: Request) -> None:
+    def require_request(self, request: S3Request) -> None:
         fields = self._fields
         names = fields.signed_headers.split(";")
         if "host" not in names or any(name.startswith("x-amz-") and name not in names for name in request.headers):
@@ -78,7 +78,7 @@ class Signer:
         self._require(signature, "-TRAILER", self._previous, sha256)
 
 
-def signature_of(request: Request, now: float) -> SignatureFields:
+def signature_of(request: S3Request, now: float) -> SignatureFields:
     """Raises S3Error if the request is not signed, or not valid at this time."""
     headers, query = request.headers, request.query
     scheme, _, rest = headers.get("authorization", "").partition(" ")

@@ -10,54 +10,54 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from keelfs.gateway.s3.errors import S3Error
 
 if TYPE_CHECKING:
-    from keelfs.gateway.tree import File
+    from keelfs.gateway.tree import GatewayFile
 
 UPLOADS_MAX: Final = 1000
 PARTS_MAX: Final = 100_000  # of all uploads
 IDLE_S: Final = 24 * 3600.0
 
 
-class Part(NamedTuple):
-    file: File
+class UploadPart(NamedTuple):
+    file: GatewayFile
     etag: str
     checksums: dict[str, str]
 
 
 @dataclass(slots=True)
-class Upload:
+class MultipartUpload:
     id: str
     bucket: bytes
     key: bytes
     headers: dict[str, str]
     begun_s: float
     used_s: float
-    parts: dict[int, Part] = field(default_factory=dict)
+    parts: dict[int, UploadPart] = field(default_factory=dict)
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)  # held while `parts` changes or is read from
 
 
 class Uploads:
     def __init__(self) -> None:
-        self._uploads: dict[str, Upload] = {}
+        self._uploads: dict[str, MultipartUpload] = {}
         self._parts = 0
 
-    def begin(self, bucket: bytes, key: bytes, headers: dict[str, str], now_s: float, monotonic_s: float) -> Upload:
+    def begin(self, bucket: bytes, key: bytes, headers: dict[str, str], now_s: float, monotonic_s: float) -> MultipartUpload:
         if len(self._uploads) >= UPLOADS_MAX:
             raise S3Error("SlowDown", f"this access key has {UPLOADS_MAX} unfinished uploads; complete or abort some")
-        upload = Upload(f"{int(now_s * 1e6):016x}{secrets.token_hex(12)}", bucket, key, headers, now_s, monotonic_s)
+        upload = MultipartUpload(f"{int(now_s * 1e6):016x}{secrets.token_hex(12)}", bucket, key, headers, now_s, monotonic_s)
         self._uploads[upload.id] = upload
         return upload
 
-    def get(self, upload_id: str, bucket: bytes, key: bytes, monotonic_s: float) -> Upload:
+    def get(self, upload_id: str, bucket: bytes, key: bytes, monotonic_s: float) -> MultipartUpload:
         upload = self._uploads.get(upload_id)
         if upload is None or (upload.bucket, upload.key) != (bucket, key):
             raise S3Error("NoSuchUpload", "the upload has ended, or began at another gateway or before a restart; upload again")
         upload.used_s = monotonic_s
         return upload
 
-    def of_bucket(self, bucket: bytes) -> list[Upload]:
+    def of_bucket(self, bucket: bytes) -> list[MultipartUpload]:
         return sorted((one for one in self._uploads.values() if one.bucket == bucket), key=lambda one: (one.key, one.id))
 
-    def add(self, upload: Upload, number: int, part: Part) -> None:
+    def add(self, upload: MultipartUpload, number: int, part: UploadPart) -> None:
         """The upload owns the part's file if this returns."""
         if number in upload.parts:
             upload.parts[number].file.close()
@@ -67,7 +67,7 @@ class Uploads:
             self._parts += 1
         upload.parts[number] = part
 
-    def end(self, upload: Upload) -> None:
+    def end(self, upload: MultipartUpload) -> None:
         self._uploads.pop(upload.id, None)
         self._parts -= len(upload.parts)
         while upload.parts:

@@ -25,7 +25,7 @@ from keelfs.gateway.webdav.provider import Provider, status_of
 if TYPE_CHECKING:
     from starlette.types import Message, Receive, Scope, Send
 
-    from keelfs.gateway.tenants import Tenant, Tenants
+    from keelfs.gateway.tenants import KeyTenant, Tenants
     from keelfs.gateway.tree import Tree
 
 THREADS: Final = 32  # of one key; further requests wait
@@ -87,7 +87,7 @@ class WebDavGateway:
                 return
             await share.app(scope, receive, send_safely)
 
-    def _tenant(self, authorization: bytes) -> Tenant[DavApp] | None:
+    def _tenant(self, authorization: bytes) -> KeyTenant[DavApp] | None:
         scheme, _, encoded = authorization.partition(b" ")
         try:
             name, _, secret = base64.b64decode(encoded).partition(b":")

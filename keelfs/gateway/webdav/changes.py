@@ -12,7 +12,7 @@ from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
     from keelfs.client.attr import Attr
-    from keelfs.gateway.tree import Condition, File, Names, Tree
+    from keelfs.gateway.tree import Condition, GatewayFile, Names, Tree
 
 #: A JSON object with the properties that clients have set: XML by name.
 PROPERTIES: Final = b"user.webdav"
@@ -32,7 +32,7 @@ async def always(_: Attr | None) -> None:
     pass
 
 
-async def publish(tree: Tree, file: File, names: Names, properties_of: Attr | None, condition: Condition) -> None:
+async def publish(tree: Tree, file: GatewayFile, names: Names, properties_of: Attr | None, condition: Condition) -> None:
     await file.sync()
     await _copy_properties(tree, properties_of, file.attr)
     await tree.publish(file, await parent_of(tree, names), names[-1], condition)

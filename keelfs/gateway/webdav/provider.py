@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Sequence
 
     from keelfs.client.attr import Attr
-    from keelfs.gateway.tree import File, Names, Tree
+    from keelfs.gateway.tree import GatewayFile, Names, Tree
     from keelfs.gateway.webdav.checks import Environ
 
 log = get_logger(__name__)
@@ -285,7 +285,7 @@ class _File(_Resource, DAVNonCollection):  # type: ignore[misc]
 
 
 class _Reader:
-    def __init__(self, provider: Provider, file: File, environ: Environ) -> None:
+    def __init__(self, provider: Provider, file: GatewayFile, environ: Environ) -> None:
         self._provider, self._file, self._scope = provider, file, environ["asgi.scope"]
         self._offset = 0
 

@@ -8,5 +8,5 @@
     signing.py, http.py, faults.py signatures; one request; what a failure means, and retries
     bucket.py                      URLs, and the table of clouds
 
-To add a cloud, add a row to `CLOUDS` in bucket.py, an Account, and a row to `_ACCOUNTS` in connection.py.
+To add a cloud, add a row to `CLOUDS` in bucket.py, a CloudAccount, and a row to `_ACCOUNTS` in connection.py.
 """

@@ -9,9 +9,9 @@ from typing import Any, Final, NamedTuple, Protocol
 from urllib.parse import urlsplit
 
 from keelfs.base.buffers import Buffer
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.faults import code_of
-from keelfs.objects.cloud.http import Answer
+from keelfs.objects.cloud.http import HttpResponse
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import NoCredentials, StoreUrlError
 
@@ -23,7 +23,7 @@ _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 Secret = Mapping[str, str]
 
 
-class Request(NamedTuple):
+class BucketRequest(NamedTuple):
     """`key` includes the URL's prefix, and is empty for the bucket itself. The names of headers are in lower case."""
 
     method: str
@@ -33,10 +33,10 @@ class Request(NamedTuple):
     body: Sequence[Buffer] = ()
 
 
-class Account(Protocol):
+class CloudAccount(Protocol):
     """One search for the credentials of a bucket. Methods may block, and raise ObjectStoreError.
 
-    It is made from a Bucket, the variables that may hold credentials, and the name of a profile."""
+    It is made from a BucketUrl, the variables that may hold credentials, and the name of a profile."""
 
     base: str  # the URL of the bucket, without a slash at its end
 
@@ -47,7 +47,7 @@ class Account(Protocol):
     def secret(self) -> Secret:
         """Renews credentials that are about to expire. Only one thread calls it at a time."""
 
-    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+    def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         """The URL and the headers to send. Without TLS, they must make the store refuse a damaged body."""
 
     def native(self, secret: Secret) -> tuple[str, dict[str, Any]]:
@@ -55,7 +55,7 @@ class Account(Protocol):
 
     def signer(self, secret: Secret) -> Signer: ...
 
-    def creation(self) -> tuple[Request, Request]:
+    def creation(self) -> tuple[BucketRequest, BucketRequest]:
         """The requests that look at the bucket, and that create it."""
 
 
@@ -84,7 +84,7 @@ class Md5OnDemand:
     def __init__(self) -> None:
         self.is_needed = False
 
-    def upload(self, send: Callable[[dict[str, str]], Answer], body: Sequence[Buffer]) -> Answer:
+    def upload(self, send: Callable[[dict[str, str]], HttpResponse], body: Sequence[Buffer]) -> HttpResponse:
         """`send` makes the request with these further headers."""
         if not self.is_needed:
             answer = send({})
@@ -107,6 +107,6 @@ def require_tls(base: str) -> None:
         raise StoreUrlError("a token is not sent without TLS; use an https:// endpoint")
 
 
-def no_credentials(bucket: Bucket, why: object) -> NoCredentials:
+def no_credentials(bucket: BucketUrl, why: object) -> NoCredentials:
     reason = str(why).strip().partition("\n")[0].rstrip(".")[:300]
     return NoCredentials(f"found no credentials for {bucket.name('')}: {reason} (set {bucket.cloud.credentials})")

@@ -12,8 +12,8 @@ from urllib.parse import urlsplit
 
 from keelfs.base import extras
 from keelfs.base.log import quiet_library
-from keelfs.objects.cloud.account import Request, Secret, canonical, md5_header, no_credentials, require_tls
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, md5_header, no_credentials, require_tls
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import ObjectStoreError
 
@@ -28,11 +28,11 @@ _SIGNED: Final = (
 
 
 class AzureAccount:
-    """See Account."""
+    """See CloudAccount."""
 
     files = ()  # azure-identity reads the token of a workload identity again by itself
 
-    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+    def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._key = variables.get("AZURE_STORAGE_ACCOUNT_KEY", "").strip()
         self._signature = variables.get("AZURE_STORAGE_SAS_TOKEN", "").strip().removeprefix("?")
@@ -50,7 +50,7 @@ class AzureAccount:
             self._token, self._expires_s = self._new_token()
         return {"token": self._token}
 
-    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+    def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         headers = {**request.headers, **md5_header(url, request.body), "x-ms-version": _API_VERSION}
         headers["x-ms-date"] = email.utils.formatdate(now_s, usegmt=True)
         if request.method == "PUT" and not request.query:
@@ -74,8 +74,8 @@ class AzureAccount:
     def signer(self, secret: Secret) -> Signer:
         raise ObjectStoreError(f"{self._bucket.cloud.why_no_urls}; use --data-access direct", transient=False)
 
-    def creation(self) -> tuple[Request, Request]:
-        return Request("HEAD", query={"restype": "container"}), Request("PUT", query={"restype": "container"})
+    def creation(self) -> tuple[BucketRequest, BucketRequest]:
+        return BucketRequest("HEAD", query={"restype": "container"}), BucketRequest("PUT", query={"restype": "container"})
 
     def _new_token(self) -> tuple[str, float]:
         try:

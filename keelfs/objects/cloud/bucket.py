@@ -82,7 +82,7 @@ _VALUES: Final = {
 }
 
 
-class Bucket(NamedTuple):
+class BucketUrl(NamedTuple):
     """A parsed URL. `prefix` is empty or ends with a slash."""
 
     bucket: str
@@ -95,7 +95,7 @@ class Bucket(NamedTuple):
     upload_headers: tuple[tuple[str, str], ...] = ()
 
     @classmethod
-    def of(cls, url: str) -> Bucket:
+    def of(cls, url: str) -> BucketUrl:
         """Parse a URL. Raises StoreUrlError."""
         parts = urlsplit(url)
         cloud = CLOUDS.get(parts.scheme)

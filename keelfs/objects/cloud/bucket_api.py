@@ -1,7 +1,7 @@
 """Reads the configuration of an S3 bucket with boto3.
 
-boto3 makes the requests and parses the answers, and the Connection sends them. So they have the keys, region, clock, proxy and
-authorities of all other requests to the bucket, and their answers are bounded.
+boto3 makes the requests and parses the answers, and the BucketConnection sends them. So they have the keys, region, clock,
+proxy and authorities of all other requests to the bucket, and their answers are bounded.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from botocore.exceptions import BotoCoreError, ClientError
 from botocore.parsers import ResponseParserError
 
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.object_store import ObjectStoreError
 
 _ANSWER_BYTES_MAX: Final = 4 << 20  # a bucket has at most 1,000 lifecycle rules
@@ -41,7 +41,7 @@ class _Body:
 class BucketApi:
     """Methods block, and raise ObjectStoreError."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: BucketConnection) -> None:
         self._connection = connection
         self._client: Any = None
 
@@ -65,7 +65,7 @@ class BucketApi:
     def _send(self, request: Any, **_: object) -> AWSResponse:
         query = dict(parse_qsl(urlsplit(request.url).query, keep_blank_values=True))
         answer = self._connection.retried(
-            lambda: self._connection.send(Request("GET", query=query), "read it", expected=(404,), most=_ANSWER_BYTES_MAX)
+            lambda: self._connection.send(BucketRequest("GET", query=query), "read it", expected=(404,), most=_ANSWER_BYTES_MAX)
         )
         if answer.status == 404 and faults.code_of(answer) not in _NOT_SET:
             raise faults.refusal(answer, "read it", None)

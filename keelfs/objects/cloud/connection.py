@@ -23,11 +23,11 @@ from urllib.parse import quote
 
 from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.account import Account, Md5OnDemand, Request, Secret, no_credentials
+from keelfs.objects.cloud.account import BucketRequest, CloudAccount, Md5OnDemand, Secret, no_credentials
 from keelfs.objects.cloud.azure import AzureAccount
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.gcs import GcsAccount
-from keelfs.objects.cloud.http import ANSWER_BYTES_MAX, Answer, Http
+from keelfs.objects.cloud.http import ANSWER_BYTES_MAX, Http, HttpResponse
 from keelfs.objects.cloud.s3 import S3Account
 from keelfs.objects.cloud.signing import Signer, query_of
 from keelfs.objects.object_store import (
@@ -43,7 +43,7 @@ from keelfs.objects.object_store import (
 
 T = TypeVar("T")
 
-_ACCOUNTS: Final[Mapping[str, Callable[[Bucket, Mapping[str, str], str], Account]]] = {
+_ACCOUNTS: Final[Mapping[str, Callable[[BucketUrl, Mapping[str, str], str], CloudAccount]]] = {
     "s3": S3Account,
     "gs": GcsAccount,
     "az": AzureAccount,
@@ -63,12 +63,12 @@ _NAMED_REGION: Final = re.compile(rb"<Region>([\w-]{1,64})</Region>")
 _log = get_logger(__name__)
 
 
-class Connection:
+class BucketConnection:
     """Thread-safe. Methods block, and raise ObjectStoreError. `keys` or an AWS `profile` replace the credentials of this
     process. `clock`: monotonic seconds."""
 
     def __init__(
-        self, bucket: Bucket, *, keys: Keys = (), profile: str = "", clock: Callable[[], float] = time.monotonic
+        self, bucket: BucketUrl, *, keys: Keys = (), profile: str = "", clock: Callable[[], float] = time.monotonic
     ) -> None:
         self.bucket = bucket
         self.was_accepted = False
@@ -79,20 +79,20 @@ class Connection:
         self._clock = clock
         self._http = Http()
         self._lock = threading.Lock()  # for the credentials
-        self._account: Account | None = None
-        self._last: tuple[Account, Secret] | None = None
+        self._account: CloudAccount | None = None
+        self._last: tuple[CloudAccount, Secret] | None = None
         self._stamps: object = None
         self._advice = ""  # for refused keys
         self._looked_s = self._searched_s = -math.inf
         self._first_denied_s = self._last_denied_s = -math.inf
         self._ahead_s = 0.0
 
-    def account(self) -> Account:
+    def account(self) -> CloudAccount:
         """It may have no credentials."""
         with self._lock:
             return self._present_account()
 
-    def login(self) -> tuple[Account, Secret]:
+    def login(self) -> tuple[CloudAccount, Secret]:
         """The present credentials. While one thread renews them, the others go on with the old ones."""
         if self._last is not None and self._lock.locked():
             return self._last
@@ -104,7 +104,9 @@ class Connection:
         account, secret = self.login()
         return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
 
-    def ask(self, request: Request, doing: str, missing: str | None = None, expected: Collection[int] = ()) -> Answer:
+    def ask(
+        self, request: BucketRequest, doing: str, missing: str | None = None, expected: Collection[int] = ()
+    ) -> HttpResponse:
         """`send`, with retries."""
         return self.retried(lambda: self.send(request, doing, missing, expected))
 
@@ -113,12 +115,12 @@ class Connection:
 
     def send(
         self,
-        request: Request,
+        request: BucketRequest,
         doing: str,
         missing: str | None = None,
         expected: Collection[int] = (),
         most: int = ANSWER_BYTES_MAX,
-    ) -> Answer:
+    ) -> HttpResponse:
         """One attempt. The answer is a success, or has an `expected` status. `doing` completes "cannot ...". `missing`: the
         name for ObjectMissing."""
         if request.method in ("PUT", "POST"):
@@ -150,8 +152,8 @@ class Connection:
         self._http.close()
 
     def _exchange(
-        self, request: Request, url: str, doing: str, signed: Mapping[str, str], most: int, unsigned: Mapping[str, str]
-    ) -> Answer:
+        self, request: BucketRequest, url: str, doing: str, signed: Mapping[str, str], most: int, unsigned: Mapping[str, str]
+    ) -> HttpResponse:
         return self._http.send(request.method, url, doing, {**signed, **unsigned}, request.body, most)
 
     def _may_pass(self, error: ObjectDenied) -> bool:
@@ -166,7 +168,7 @@ class Connection:
         self._last_denied_s = now_s
         return now_s - self._first_denied_s < _DENIED_S
 
-    def _present_account(self) -> Account:
+    def _present_account(self) -> CloudAccount:
         if self._account is None:
             self._stamps, self._account = self._search()
         elif self._clock() >= self._looked_s + _LOOK_S:
@@ -175,7 +177,7 @@ class Connection:
                 self._search_again()
         return self._account
 
-    def _login(self) -> tuple[Account, Secret]:
+    def _login(self) -> tuple[CloudAccount, Secret]:
         account = self._present_account()
         try:
             secret = account.secret()
@@ -188,7 +190,7 @@ class Connection:
         self._last = account, secret
         return self._last
 
-    def _corrected(self, answer: Answer, account: Account, secret: Secret) -> bool:
+    def _corrected(self, answer: HttpResponse, account: CloudAccount, secret: Secret) -> bool:
         """After a refusal: whether there is another region or other credentials to try."""
         region = _region_in(answer) if answer.status <= 400 else ""
         # The answer to HEAD has no code.
@@ -203,12 +205,12 @@ class Connection:
             now, present = self._login()
         return present != secret or (bool(region) and now is not account)
 
-    def _note_time(self, answer: Answer) -> None:
+    def _note_time(self, answer: HttpResponse) -> None:
         if answer.ahead_s is not None and abs(answer.ahead_s - self._ahead_s) > _SKEW_S:
             self._ahead_s = answer.ahead_s
             _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
 
-    def _search(self) -> tuple[object, Account]:
+    def _search(self) -> tuple[object, CloudAccount]:
         """The given keys win over the files of keys, and those over the environment. Those of two places are never mixed."""
         self._looked_s = self._searched_s = self._clock()
         start, files = self.bucket.cloud.variables, _files_of_keys(self.bucket)
@@ -219,7 +221,7 @@ class Connection:
         self._advice = _advice(place, files)
         return before + _stamps(account.files), account  # each stamp is older than the reading of its file
 
-    def _present_stamps(self, account: Account) -> list[object]:
+    def _present_stamps(self, account: CloudAccount) -> list[object]:
         return _stamps([*_files_of_keys(self.bucket), *account.files])
 
     def _search_again(self) -> None:
@@ -232,7 +234,7 @@ class Connection:
                 self._stamps, self._account = stamps, account
 
 
-def _region_in(answer: Answer) -> str:
+def _region_in(answer: HttpResponse) -> str:
     named = _NAMED_REGION.search(answer.body)
     region = answer.headers.get("x-amz-bucket-region") or (named[1].decode() if named else "")
     return region if _REGION.fullmatch(region) else ""
@@ -249,7 +251,7 @@ def _stamps(files: Sequence[str]) -> list[object]:
     return [stamp(path) for path in files]
 
 
-def _files_of_keys(bucket: Bucket) -> list[str]:
+def _files_of_keys(bucket: BucketUrl) -> list[str]:
     """In the order of priority. The last ones need no setting, so they reach a process that has started with other keys."""
     named = os.environ.get(KEYS_VARIABLE)
     return [*([named] if named else []), *(f"{os.path.expanduser(one)}/{bucket.bucket}.env" for one in KEYS_FOLDERS)]
@@ -266,7 +268,7 @@ def _advice(place: str, files: Sequence[str]) -> str:
     )
 
 
-def _keys_in_file(bucket: Bucket, path: str) -> dict[str, str]:
+def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
     """Its lines are NAME=VALUE, perhaps as for a shell. To ignore those would silently select other credentials."""
     try:
         with open(path, errors="replace") as file:

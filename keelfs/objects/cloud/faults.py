@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.retry import Backoff, RetryPolicy
-from keelfs.objects.cloud.http import Answer, Unreachable
+from keelfs.objects.cloud.http import HttpResponse, Unreachable
 from keelfs.objects.object_store import (
     KeysRefused,
     ObjectDenied,
@@ -48,7 +48,7 @@ _RETRIES: Final = 6  # about ten seconds
 _RETRIES_OF_UNKNOWN: Final = 1
 
 
-def code_of(answer: Answer) -> str:
+def code_of(answer: HttpResponse) -> str:
     """The store's name for the error, or else the status."""
     found = _CODE.search(answer.body)
     return found[1].decode() if found else answer.headers.get("x-ms-error-code", "")[:64] or str(answer.status)
@@ -59,7 +59,7 @@ def is_page(body: Buffer) -> bool:
     return len(body) <= _PAGE_BYTES_MAX and _PAGE.fullmatch(body) is not None and 0 not in body[-16:]
 
 
-def require_store(answer: Answer, method: str, doing: str, *, is_for_object: bool) -> None:
+def require_store(answer: HttpResponse, method: str, doing: str, *, is_for_object: bool) -> None:
     """Raises Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
     object that exists. A store names its errors, except to HEAD."""
     if answer.status == 200 and is_for_object and not (method == "GET" and "etag" in answer.headers):
@@ -73,7 +73,7 @@ def require_store(answer: Answer, method: str, doing: str, *, is_for_object: boo
         raise Unreachable(f"cannot {doing}: {why}", transient=True)
 
 
-def refusal(answer: Answer, doing: str, key: str | None, *, is_secret: bool = False) -> ObjectStoreError:
+def refusal(answer: HttpResponse, doing: str, key: str | None, *, is_secret: bool = False) -> ObjectStoreError:
     """The error for an answer. `key`: of the object that may be missing. `is_secret`: the URL is, which the store's message may
     repeat."""
     code, status = code_of(answer), answer.status

@@ -14,8 +14,8 @@ from crc32c import crc32c
 
 from keelfs.base import extras
 from keelfs.base.log import quiet_library
-from keelfs.objects.cloud.account import Request, Secret, canonical, location, no_credentials, require_tls
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials, require_tls
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import STALL_S
 from keelfs.objects.cloud.signing import Signer
 from keelfs.objects.object_store import ObjectStoreError
@@ -27,9 +27,9 @@ _OF_GCLOUD: Final = "~/.config/gcloud/application_default_credentials.json"
 
 
 class GcsAccount:
-    """See Account."""
+    """See CloudAccount."""
 
-    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+    def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._key = variables.get("GOOGLE_SERVICE_ACCOUNT_KEY")
         self._found: Any = None
@@ -48,7 +48,7 @@ class GcsAccount:
                 self._found.refresh(partial(Transport(), timeout=STALL_S))
         return {"token": self._found.token}
 
-    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+    def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         # Without gzip, the store would unpack an object with that Content-Encoding, and ignore ranges.
         headers = {**request.headers, "authorization": f"Bearer {secret['token']}", "accept-encoding": "gzip"}
         if not request.key or request.method == "POST":
@@ -76,9 +76,9 @@ class GcsAccount:
         scope, identity = "auto/storage/goog4_request", found.signer_email
         return Signer("GOOG4-RSA-SHA256", "X-Goog-", identity, scope, lambda _, text: found.sign_bytes(text), is_slow=True)
 
-    def creation(self) -> tuple[Request, Request]:
+    def creation(self) -> tuple[BucketRequest, BucketRequest]:
         project = {"x-goog-project-id": self._project} if self._project else {}
-        return Request("HEAD"), Request("PUT", headers=project, body=location(self._bucket.region))
+        return BucketRequest("HEAD"), BucketRequest("PUT", headers=project, body=location(self._bucket.region))
 
     def _search(self) -> Any:
         import google.auth

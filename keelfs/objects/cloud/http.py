@@ -44,7 +44,7 @@ class Unreachable(ObjectStoreError):
     """There is no connection to the server: its name is unknown, nothing listens, it is not trusted, or a proxy answers."""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     status: int
     headers: Mapping[str, str]  # in any case
     body: Buffer
@@ -65,7 +65,7 @@ class Http:
         headers: Mapping[str, str],
         body: Sequence[Buffer] = (),
         most: int = ANSWER_BYTES_MAX,
-    ) -> Answer:
+    ) -> HttpResponse:
         """An answer of any status, with at most `most` bytes. `headers` must have the length of a body. `doing` completes
         "cannot ...". Raises ObjectStoreError."""
         pieces = [memoryview(part)[at : at + _SEND_BYTES] for part in body for at in range(0, len(part), _SEND_BYTES)]
@@ -79,7 +79,7 @@ class Http:
                 date_s = date_of(answer.headers.get("date", ""))
                 ahead_s = date_s - time.time() if date_s else None
                 data = _received(answer, most, doing) if answer.status < 300 else _error_text(answer)
-                return Answer(answer.status, answer.headers, data, ahead_s)
+                return HttpResponse(answer.status, answer.headers, data, ahead_s)
             finally:
                 answer.close()  # the connection is back in its pool if the answer was complete
                 answer.release_conn()
@@ -143,7 +143,7 @@ def range_header(offset: int, length: int | None) -> dict[str, str]:
     return {"range": f"bytes={offset}-{offset + length - 1 if length else ''}"} if offset or length else {}
 
 
-def range_of(answer: Answer, offset: int, length: int | None, doing: str) -> Buffer:
+def range_of(answer: HttpResponse, offset: int, length: int | None, doing: str) -> Buffer:
     """The bytes that `range_header` has asked for, even if the server has sent the whole object. Raises ObjectStoreError."""
     sent = answer.headers.get("content-range")
     if answer.status == BEYOND_END:

@@ -9,15 +9,15 @@ from urllib.parse import unquote, unquote_plus
 from xml.etree import ElementTree
 
 from keelfs.objects.cloud import faults
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.connection import Connection
-from keelfs.objects.cloud.http import Answer, date_of
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.cloud.http import HttpResponse, date_of
 from keelfs.objects.object_store import ObjectStoreError
 
 _PAGE_BYTES_MAX: Final = 64 << 20
 
 
-class Listed(NamedTuple):
+class ListedObject(NamedTuple):
     key: str  # in the bucket
     size: int
     modified_s: float  # 0 if the store does not tell it
@@ -26,7 +26,7 @@ class Listed(NamedTuple):
 
 
 class _Page(NamedTuple):
-    objects: list[Listed]
+    objects: list[ListedObject]
     following: str | None  # None at the end; empty if the store has cut off the listing without a position
 
 
@@ -37,7 +37,7 @@ class _Dialect(NamedTuple):
     parse: Callable[[ElementTree.Element], _Page]
 
 
-def pages(connection: Connection, prefix: str, doing: str, after: str = "") -> Iterator[list[Listed]]:
+def pages(connection: BucketConnection, prefix: str, doing: str, after: str = "") -> Iterator[list[ListedObject]]:
     """The objects whose keys start with `prefix`, in key order. Raises ObjectStoreError instead of ending early.
     The store may leave out the keys up to `after`; Azure does not."""
     dialect, position = _DIALECTS[connection.bucket.scheme], ""
@@ -45,7 +45,7 @@ def pages(connection: Connection, prefix: str, doing: str, after: str = "") -> I
 
     def page() -> _Page:
         query = dialect.query | {"prefix": prefix} | ({dialect.position: position} if position else start)
-        answer = connection.send(Request("GET", query=query), doing, most=_PAGE_BYTES_MAX)
+        answer = connection.send(BucketRequest("GET", query=query), doing, most=_PAGE_BYTES_MAX)
         try:
             return dialect.parse(document(answer, dialect.root, doing))
         except ValueError as error:
@@ -61,7 +61,7 @@ def pages(connection: Connection, prefix: str, doing: str, after: str = "") -> I
         position = following
 
 
-def document(answer: Answer, root: str, doing: str) -> ElementTree.Element:
+def document(answer: HttpResponse, root: str, doing: str) -> ElementTree.Element:
     """The XML of an answer, without its namespaces. Raises ObjectStoreError: S3 can report an error with the status 200."""
     try:
         found = ElementTree.fromstring(bytes(answer.body).lstrip())
@@ -79,7 +79,7 @@ def document(answer: Answer, root: str, doing: str) -> ElementTree.Element:
 def _of_s3(root: ElementTree.Element) -> _Page:
     decode: Callable[[str], str] = unquote_plus if root.findtext("EncodingType") == "url" else str
     objects = [
-        Listed(
+        ListedObject(
             decode(one.findtext("Key", "")),
             int(one.findtext("Size", "")),
             datetime.fromisoformat(one.findtext("LastModified", "1970-01-01T00:00Z")).timestamp(),
@@ -94,7 +94,7 @@ def _of_s3(root: ElementTree.Element) -> _Page:
 
 def _of_azure(root: ElementTree.Element) -> _Page:
     objects = [
-        Listed(
+        ListedObject(
             unquote(one.findtext("Name[@Encoded='true']", "")) or one.findtext("Name", ""),
             int(one.findtext("Properties/Content-Length", "")),
             date_of(one.findtext("Properties/Last-Modified", "")),

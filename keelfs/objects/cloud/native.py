@@ -1,7 +1,7 @@
 """Transfers through obstore, which does not hold the interpreter lock. No other module imports it.
 
-obstore gets one attempt. After any failure the caller sends the request through its Connection, which sees the whole answer and
-does what obstore cannot (docs/internals/decisions/0091-clouds.md). So nothing here decides what a failure means.
+obstore gets one attempt. After any failure the caller sends the request through its BucketConnection, which sees the whole
+answer and does what obstore cannot (docs/internals/decisions/0091-clouds.md). So nothing here decides what a failure means.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 from keelfs.base.buffers import Buffer, joined
 from keelfs.base.log import get_logger
 from keelfs.objects.cloud import faults, http
-from keelfs.objects.cloud.account import Account, Secret
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.account import CloudAccount, Secret
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.object_store import ObjectMissing
 
 T = TypeVar("T")
@@ -58,7 +58,7 @@ class Got(NamedTuple):
 class Native:
     """Thread-safe. None or False means that the caller must make the request. Keys include the URL's prefix."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: BucketConnection) -> None:
         self._connection = connection
         self._lock = threading.Lock()
         self._login: object = None
@@ -148,7 +148,7 @@ def _is_kept(key: str) -> bool:
 
 
 def _new_client(
-    bucket: str, account: Account, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
+    bucket: str, account: CloudAccount, secret: Secret, settings: Mapping[str, object], headers: Mapping[str, str]
 ) -> Any:
     kind, config = account.native(secret)
     # Without a proxy of ours, obstore would read the environment by rules of its own.

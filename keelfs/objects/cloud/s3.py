@@ -11,8 +11,8 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
-from keelfs.objects.cloud.account import Request, Secret, canonical, location, no_credentials
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.account import BucketRequest, Secret, canonical, location, no_credentials
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.http import aws_config
 from keelfs.objects.cloud.signing import Signer, stamp_of
 from keelfs.objects.object_store import StoreUrlError
@@ -24,9 +24,9 @@ _DEFAULT_REGION: Final = "us-east-1"
 
 
 class S3Account:
-    """See Account."""
+    """See CloudAccount."""
 
-    def __init__(self, bucket: Bucket, variables: Mapping[str, str], profile: str) -> None:
+    def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket
         self._profile = profile
         self._given: Secret | None = None
@@ -51,7 +51,7 @@ class S3Account:
             keys = self._found.get_frozen_credentials()
         return _secret(keys.access_key, keys.secret_key, keys.token)
 
-    def authorize(self, request: Request, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
+    def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         digest, stamp = hashlib.sha256(), stamp_of(now_s)
         for part in request.body:
             digest.update(part)
@@ -70,9 +70,11 @@ class S3Account:
         sign, scope = partial(_sign, secret["secret_access_key"]), f"{self._region}/s3/aws4_request"
         return Signer("AWS4-HMAC-SHA256", "X-Amz-", secret["access_key_id"], scope, sign, secret.get("token", ""))
 
-    def creation(self) -> tuple[Request, Request]:
+    def creation(self) -> tuple[BucketRequest, BucketRequest]:
         # The default region is refused as a constraint.
-        return Request("HEAD"), Request("PUT", body=location(None if self._region == _DEFAULT_REGION else self._region))
+        return BucketRequest("HEAD"), BucketRequest(
+            "PUT", body=location(None if self._region == _DEFAULT_REGION else self._region)
+        )
 
     @cached_property
     def _session(self) -> Session:

@@ -1,6 +1,6 @@
 """An object store in a bucket of any cloud.
 
-obstore moves the bytes (native.py). The Connection makes the other requests, and those that have failed there.
+obstore moves the bytes (native.py). The BucketConnection makes the other requests, and those that have failed there.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from urllib.parse import urlencode
 
 from keelfs.base.buffers import Buffer
 from keelfs.objects.cloud import faults, listing
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.connection import Connection
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
 from keelfs.objects.cloud.http import BEYOND_END, range_header, range_of
 from keelfs.objects.cloud.native import Native
 from keelfs.objects.cloud.receipts import require_stored
@@ -37,9 +37,9 @@ _SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object
 class CloudStore:
     """An ObjectStore and a Container. Thread-safe. `keys` replace the credentials of this process."""
 
-    def __init__(self, bucket: Bucket, *, keys: Keys = ()) -> None:
+    def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
         self.bucket = bucket
-        self.connection = Connection(bucket, keys=keys)
+        self.connection = BucketConnection(bucket, keys=keys)
         self._native = Native(self.connection)
         self._verifies_crc64: bool | None = None
         self._has_etags = True
@@ -61,7 +61,7 @@ class CloudStore:
         checksum = self.connection.retried(self._checksum) if self.connection.was_accepted else None
         etag = self._native.put(name, body, checksum) if checksum is not None and self._has_etags else None
         if etag is None:
-            request = Request("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
+            request = BucketRequest("PUT", name, headers=dict(self.bucket.upload_headers), body=body)
             etag = self.connection.ask(request, f"write {key}").headers.get("etag", "")
             self._has_etags = bool(etag)
         require_stored(body, etag, lambda: self._native.size(name) or self.size(key), f"write {key}")
@@ -77,11 +77,11 @@ class CloudStore:
         name, doing = self.bucket.prefix + key, f"read {key}"
         if (got := self._native.get(name, key, offset, length)) is not None:
             return got.data
-        request, connection = Request("GET", name, headers=range_header(offset, length)), self.connection
+        request, connection = BucketRequest("GET", name, headers=range_header(offset, length)), self.connection
         return connection.retried(lambda: range_of(connection.send(request, doing, key, (BEYOND_END,)), offset, length, doing))
 
     def size(self, key: str) -> int:
-        length = self.connection.ask(Request("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
+        length = self.connection.ask(BucketRequest("HEAD", self.bucket.prefix + key), f"look at {key}", key).headers.get(
             "content-length", ""
         )
         if not length.isdecimal():
@@ -141,7 +141,7 @@ class CloudStore:
 
     def _delete_one(self, name: str) -> None:
         with contextlib.suppress(ObjectMissing):
-            self.connection.ask(Request("DELETE", name), f"delete {name}", name)
+            self.connection.ask(BucketRequest("DELETE", name), f"delete {name}", name)
 
     def _checksum(self) -> Mapping[str, object] | None:
         """obstore's settings for the cheapest upload that cannot be stored with damage. None if it has none. TLS is not
@@ -158,7 +158,9 @@ class CloudStore:
         name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
         headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}
         try:
-            answer = self.connection.send(Request("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,))
+            answer = self.connection.send(
+                BucketRequest("PUT", name, {}, headers, [b"KeelFS was here"]), "probe", expected=(400,)
+            )
             if answer.status == 400:
                 return faults.code_of(answer) in faults.DAMAGED
             self._has_etags = "etag" in answer.headers

@@ -14,7 +14,7 @@ from keelfs.base.buffers import Buffer
 from keelfs.objects.block import BLOCK_BYTES_MAX, object_bytes_max
 from keelfs.objects.cloud import faults
 from keelfs.objects.cloud.account import Md5OnDemand, md5_header
-from keelfs.objects.cloud.http import BEYOND_END, Answer, Http, date_of, range_header, range_of
+from keelfs.objects.cloud.http import BEYOND_END, Http, HttpResponse, date_of, range_header, range_of
 from keelfs.objects.cloud.receipts import require_stored
 from keelfs.objects.object_store import ObjectStoreError
 
@@ -38,7 +38,7 @@ class UrlClient:
         return range_of(answer, offset, length, f"read {key}")
 
     def put(self, url: str, key: str, body: Sequence[Buffer], headers: Mapping[str, str], reading_url: str = "") -> bool:
-        """Create the object. False: it exists already. `headers`: from `Bucket.put_headers`. With `reading_url`, it makes sure
+        """Create the object. False: it exists already. `headers`: `BucketUrl.put_headers`. With `reading_url`, it makes sure
         that the store has the object."""
         answer = self._send("PUT", url, f"write {key}", key, {**headers, **md5_header(url, body)}, body, _EXISTS)
         if answer.status != _EXISTS and reading_url:
@@ -64,11 +64,11 @@ class UrlClient:
 
     def _send(
         self, method: str, url: str, doing: str, key: str, headers: Mapping[str, str], body: Sequence[Buffer], expected: int
-    ) -> Answer:
-        def send(further: Mapping[str, str]) -> Answer:
+    ) -> HttpResponse:
+        def send(further: Mapping[str, str]) -> HttpResponse:
             return self._http.send(method, url, doing, {**headers, **further}, body, object_bytes_max(BLOCK_BYTES_MAX))
 
-        def attempt() -> Answer:
+        def attempt() -> HttpResponse:
             answer = self._md5.upload(send, body) if method == "PUT" else send({})
             faults.require_store(answer, method, doing, is_for_object=True)
             self._has_answered = True

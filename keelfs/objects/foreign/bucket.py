@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from keelfs.base.buffers import LARGE_BYTES, Buffer
 from keelfs.objects.cloud import listing
-from keelfs.objects.cloud.account import Request
-from keelfs.objects.cloud.bucket import Bucket
-from keelfs.objects.cloud.connection import Connection
-from keelfs.objects.cloud.http import Answer, date_of, range_header
+from keelfs.objects.cloud.account import BucketRequest
+from keelfs.objects.cloud.bucket import BucketUrl
+from keelfs.objects.cloud.connection import BucketConnection
+from keelfs.objects.cloud.http import HttpResponse, date_of, range_header
 from keelfs.objects.cloud.native import Native
 from keelfs.objects.object_store import ObjectStoreError
 
@@ -47,10 +47,10 @@ class Foreign(NamedTuple):
 class ForeignBucket:
     """Thread-safe. All methods raise ObjectStoreError. Keys include the URL's prefix."""
 
-    def __init__(self, place: Bucket, *, profile: str = "") -> None:
+    def __init__(self, place: BucketUrl, *, profile: str = "") -> None:
         """`profile`: of ~/.aws; it replaces the credentials of this process."""
         self.place = place
-        self.connection = Connection(place, profile=profile)
+        self.connection = BucketConnection(place, profile=profile)
         self._native = Native(self.connection)
         self._mtime_header = f"{place.cloud.headers}meta-{_MTIME}"
 
@@ -68,7 +68,7 @@ class ForeignBucket:
 
     def head(self, key: str) -> Foreign:
         """Raises ObjectMissing."""
-        answer = self.connection.ask(Request("HEAD", key), f"look at {self.name(key)}", self.name(key))
+        answer = self.connection.ask(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
         length = answer.headers.get("content-length", "")
         return self._of_answer(key, int(length) if length.isdecimal() else -1, answer)
 
@@ -95,7 +95,7 @@ class ForeignBucket:
     def _read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
         name, span = self.name(key), f"{start}-{start + length - 1}"
         headers = range_header(start, length) | ({"if-match": f'"{etag}"'} if etag else {})
-        request = Request("GET", key, {self.place.cloud.version[1]: version} if version else {}, headers)
+        request = BucketRequest("GET", key, {self.place.cloud.version[1]: version} if version else {}, headers)
         answer = self.connection.send(request, f"read {name}", name, _CHANGED, most=length)
         whole = len(answer.body)
         sent = _RANGE.fullmatch(answer.headers.get("content-range", f"bytes 0-{whole - 1}/{whole}"))
@@ -109,7 +109,7 @@ class ForeignBucket:
             raise ObjectStoreError(f"cannot read {name}: the store did not send bytes {span}", transient=False)
         return answer.body, found
 
-    def _of_answer(self, key: str, size: int, answer: Answer) -> Foreign:
+    def _of_answer(self, key: str, size: int, answer: HttpResponse) -> Foreign:
         header, cloud = answer.headers.get, self.place.cloud
         uploaded_s, mtime = date_of(header("last-modified", "")), header(self._mtime_header, "")
         found = _described(key, size, uploaded_s, header("etag"), mtime, header(cloud.version[0]))

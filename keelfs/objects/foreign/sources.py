@@ -12,7 +12,7 @@ import re
 import threading
 from typing import TYPE_CHECKING, Final
 
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 
 if TYPE_CHECKING:
@@ -42,12 +42,12 @@ class Sources:
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.urls = urls
-        self._opened: dict[Bucket, ForeignBucket] = {}
+        self._opened: dict[BucketUrl, ForeignBucket] = {}
         self._lock = threading.Lock()
 
-    def covering(self, bucket: str, key: str, scheme: str = "") -> Bucket | None:
+    def covering(self, bucket: str, key: str, scheme: str = "") -> BucketUrl | None:
         """The source with the longest prefix that has this object; without `scheme`, in any cloud. Raises StoreUrlError."""
-        found = [one for one in map(Bucket.of, self.urls) if one.bucket == bucket and key.startswith(one.prefix)]
+        found = [one for one in map(BucketUrl.of, self.urls) if one.bucket == bucket and key.startswith(one.prefix)]
         return max((one for one in found if scheme in ("", one.scheme)), key=lambda one: len(one.prefix), default=None)
 
     def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, Foreign]:
@@ -68,7 +68,7 @@ class Sources:
         for one in self._opened.values():
             one.close()
 
-    def _bucket(self, place: Bucket) -> ForeignBucket:
+    def _bucket(self, place: BucketUrl) -> ForeignBucket:
         from keelfs.objects.foreign.bucket import ForeignBucket
 
         with self._lock:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from keelfs.csi.api import Api, Json, Kind
+from keelfs.csi.api import Api, Json, ResourceKind
 
-SNAPSHOT: Final = Kind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
-SNAPSHOT_CLASS: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotClass", "volumesnapshotclasses")
-CONTENT: Final = Kind(SNAPSHOT.api_version, "VolumeSnapshotContent", "volumesnapshotcontents")
+SNAPSHOT: Final = ResourceKind("snapshot.storage.k8s.io/v1", "VolumeSnapshot", "volumesnapshots")
+SNAPSHOT_CLASS: Final = ResourceKind(SNAPSHOT.api_version, "VolumeSnapshotClass", "volumesnapshotclasses")
+CONTENT: Final = ResourceKind(SNAPSHOT.api_version, "VolumeSnapshotContent", "volumesnapshotcontents")
 
 CONTENT_FINALIZER: Final = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection"
 BEING_CREATED: Final = "snapshot.storage.kubernetes.io/volumesnapshot-being-created"
@@ -49,7 +49,7 @@ def has_finalizer(one: Json, name: str) -> bool:
     return name in one["metadata"].get("finalizers", ())
 
 
-async def set_finalizer(api: Api, kind: Kind, one: Json, name: str, *, present: bool) -> None:
+async def set_finalizer(api: Api, kind: ResourceKind, one: Json, name: str, *, present: bool) -> None:
     """By an update, which needs more rights than a patch of the status."""
     if has_finalizer(one, name) != present:
         others = [each for each in one["metadata"].get("finalizers", ()) if each != name]

@@ -12,7 +12,7 @@ from grpc import StatusCode
 
 from keelfs.base.errors import ClientError
 from keelfs.csi import names
-from keelfs.csi.api import CLAIM, CSI_NODE, NODE, PERSISTENT_VOLUME, STORAGE_CLASS, ApiError, Json, Kind
+from keelfs.csi.api import CLAIM, CSI_NODE, NODE, PERSISTENT_VOLUME, STORAGE_CLASS, ApiError, Json, ResourceKind
 from keelfs.csi.parameters import PLACEHOLDER, quantity
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
@@ -123,7 +123,7 @@ class Provisioner(Sidecar):
                         await self._release(SNAPSHOT, snapshot)
             await asyncio.sleep(SWEEP_S)
 
-    async def _release(self, kind: Kind, source: Json) -> bool:
+    async def _release(self, kind: ResourceKind, source: Json) -> bool:
         """Unless a pending claim needs the source."""
         claims = (await self.api.listing(CLAIM, source["metadata"]["namespace"])).items
         if any(_source_of(one) == (kind, source["metadata"]["name"]) and one["status"]["phase"] == "Pending" for one in claims):
@@ -212,7 +212,7 @@ def _request_of(claim: Json) -> int:
     return quantity(claim["spec"]["resources"]["requests"]["storage"])
 
 
-def _source_of(claim: Json) -> tuple[Kind, str]:
+def _source_of(claim: Json) -> tuple[ResourceKind, str]:
     """The name is empty if the claim has none."""
     source = claim["spec"].get("dataSource", {})
     return SNAPSHOT if source.get("kind") == SNAPSHOT.name else CLAIM, source.get("name", "")

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keelfs.base.errors import ClientError
-from keelfs.csi.api import Api, Json, Kind
+from keelfs.csi.api import Api, Json, ResourceKind
 from keelfs.csi.informer import Informer
 
 
@@ -19,7 +19,7 @@ class Postponed(ClientError):
 
 @dataclass(frozen=True)
 class Duty:
-    kind: Kind
+    kind: ResourceKind
     is_due: Callable[[Json], Any]
     act: Callable[[Json], Awaitable[None]]  # raises ClientError to be called again
     failure: str  # the reason of the event then

@@ -14,12 +14,12 @@ import grpc
 
 from keelfs.base.errors import ClientError
 from keelfs.csi import secret
-from keelfs.csi.api import SECRET, Api, ApiError, Json, Kind
+from keelfs.csi.api import SECRET, Api, ApiError, Json, ResourceKind
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
 from tests.kubernetes.stand_ins.queue import Duty, Queue
 
-_LEASE: Final = Kind("coordination.k8s.io/v1", "Lease", "leases")
+_LEASE: Final = ResourceKind("coordination.k8s.io/v1", "Lease", "leases")
 _TERM_S: Final = 15
 _RENEW_S: Final = 10
 _ELECTION_S: Final = 5

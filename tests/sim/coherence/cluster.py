@@ -20,8 +20,8 @@ from keelfs.core.cluster import formats
 from keelfs.metaserver import server
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.port.client_port import FramedListener
-from keelfs.metaserver.port.ports import Ready
-from keelfs.metaserver.replica.replication import Replication
+from keelfs.metaserver.port.ports import ServedAddresses
+from keelfs.metaserver.replica.replication import ChosenReplicator
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from keelfs.protos import admin_pb2
@@ -46,9 +46,9 @@ class _Ports:
         self._config = config
         self._listener = FramedListener(leadership.current, rest[-1], proxying=leadership)
 
-    async def start(self) -> Ready:
+    async def start(self) -> ServedAddresses:
         asyncio.get_running_loop().ports[_CLIENT] = self._listener._admit
-        return Ready(self._config.listen, self._config.admin)
+        return ServedAddresses(self._config.listen, self._config.admin)
 
 
 def replace_surroundings(world: World) -> None:
@@ -120,12 +120,12 @@ class Node:
         await self.server.start()
         await self.server.wait()
 
-    def _replication(self, config: ServerConfig, state) -> Replication:
+    def _replication(self, config: ServerConfig, state) -> ChosenReplicator:
         options = ClusterOptions(
             self.name, config.peer_listen, None, raft_log=RaftLogOptions(_WAL), state_format=formats.NEWEST
         )
         self.raft = ClusterReplicator(self.directory, state, options, disk=self.disk, policy=FixedPolicy(inline=True))
-        return Replication(self.raft, self.raft)
+        return ChosenReplicator(self.raft, self.raft)
 
 
 class Cluster:

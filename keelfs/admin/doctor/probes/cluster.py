@@ -15,7 +15,7 @@ from keelfs import __version__
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probe import Probe, Probes
 from keelfs.admin.doctor.probes import credentials, network, store
-from keelfs.admin.doctor.scope import Remote, Scope
+from keelfs.admin.doctor.scope import DoctorScope, Remote
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
@@ -33,13 +33,13 @@ _T = TypeVar("_T")
 _VOLUMES_MAX: Final = 8
 _ALL_MOUNTS: Final = activity_pb2.MountsRequest(limit=500)
 _CLOCK_READINGS: Final = 3
-_OF_OPERATORS: Final = (facts.Health, facts.NodeClock, facts.Versions, facts.Hints)
+_OF_OPERATORS: Final = (facts.HealthFacts, facts.NodeClock, facts.Versions, facts.Hints)
 
 
 class ClusterProbes:
     """`replies`: what the nodes have answered, for a bundle, by the name of its file."""
 
-    def __init__(self, probes: Probes, scope: Scope, remote: Remote) -> None:
+    def __init__(self, probes: Probes, scope: DoctorScope, remote: Remote) -> None:
         self.replies: dict[str, Probe[Message]] = {}
         self._probes = probes
         self._scope = scope
@@ -49,8 +49,8 @@ class ClusterProbes:
     def observe(self) -> None:
         if self._remote.lacks_credentials:
             why = "this command lacks the mount's credentials; run it as the user who has mounted it, or give the same options"
-            self._probes.note(facts.Health, "", facts.Unknown(why))
-            self._probes.note(facts.Store, "", facts.Unknown(why))
+            self._probes.note(facts.HealthFacts, "", facts.Unknown(why))
+            self._probes.note(facts.StoreFacts, "", facts.Unknown(why))
             return
         roles = self._roles()
         may_look = roles is None or bool(roles & {Role.ADMIN, Role.OPERATOR})
@@ -65,7 +65,7 @@ class ClusterProbes:
             is_down = view.failed and not has_session
             for kind in _OF_OPERATORS:
                 self._probes.note(kind, "", facts.Unknown("no node has answered" if is_down else view.why))
-            self._probes.note(facts.Health, "", facts.Unknown(view.why, failed=is_down, down=is_down))
+            self._probes.note(facts.HealthFacts, "", facts.Unknown(view.why, failed=is_down, down=is_down))
 
     def _client(self, addresses: str | Sequence[str]) -> contextlib.closing[AdminClient]:
         remote = self._remote
@@ -90,7 +90,7 @@ class ClusterProbes:
             if token.path is not None:
                 credentials.observe_token_file(probes, token.path)
             else:
-                probes.observe(facts.Token, "given to this command", lambda: credentials.token(token.current()))
+                probes.observe(facts.TokenFacts, "given to this command", lambda: credentials.token(token.current()))
         if tls is None:
             probes.note(facts.Grants, "", facts.Unknown("without TLS, there are no grants"))
             return None
@@ -125,13 +125,17 @@ class ClusterProbes:
 
     def _observe_node(self, name: str, client: str, admin: str, peer: str) -> None:
         is_node = bool(self._scope.directories)
-        ports = [facts.Port("client", client, True), facts.Port("admin", admin, is_node), facts.Port("peer", peer, is_node)]
+        ports = [
+            facts.PortFacts("client", client, True),
+            facts.PortFacts("admin", admin, is_node),
+            facts.PortFacts("peer", peer, is_node),
+        ]
         tls = self._remote.tls
         network.observe(self._probes, name, [port for port in ports if port.address], tls.ca if tls is not None else None)
 
     def _observe_view(self, view: ClusterView) -> None:
         probes = self._probes
-        probes.note(facts.Health, "", facts.Health(view))
+        probes.note(facts.HealthFacts, "", facts.HealthFacts(view))
         for node in view.nodes:
             # A single server announces the address on which it listens, which may be 0.0.0.0.
             client = node.client if node.peer else str(self._remote.clients[0])
@@ -161,7 +165,9 @@ class ClusterProbes:
             if one.leader:
                 mirror = self._ask(one.leader_first[0], AdminClient.mirror_status)
                 self.replies["mirror" if one.group <= FIRST else f"mirror-group-{one.group}"] = mirror
-                probes.observe(facts.Mirror, f"group {one.group}" if view.others else "", partial(_mirror, mirror), steps=3)
+                probes.observe(
+                    facts.MirrorFacts, f"group {one.group}" if view.others else "", partial(_mirror, mirror), steps=3
+                )
 
     def _observe_group(self, view: ClusterView) -> None:
         """A further Raft group has its own ports, and shares the machines with the first."""
@@ -193,7 +199,7 @@ class ClusterProbes:
         else:
             urls, why = self._volume_urls(), "no volume is known; name one in the URL"
         if not urls:
-            self._probes.note(facts.Store, "", facts.Unknown(why))
+            self._probes.note(facts.StoreFacts, "", facts.Unknown(why))
         return store.observe(self._probes, remote, urls, needs_keys=not self._scope.is_running_here)
 
     def _volume_urls(self) -> list[VolumeUrl]:
@@ -207,7 +213,9 @@ class ClusterProbes:
                 by_store.setdefault((settings.store_url, settings.data_access), volume.name)
         names = list(by_store.values())
         if left := names[_VOLUMES_MAX:]:
-            self._probes.note(facts.Store, "", facts.Unknown(f"{len(left)} more stores; name a volume in the URL to check one"))
+            self._probes.note(
+                facts.StoreFacts, "", facts.Unknown(f"{len(left)} more stores; name a volume in the URL to check one")
+            )
         return [VolumeUrl(self._remote.clients, name) for name in names[:_VOLUMES_MAX]]
 
 
@@ -244,8 +252,8 @@ def _hints(overview: Probe[activity_pb2.OverviewReply]) -> facts.Hints | facts.U
     return reply if isinstance(reply, facts.Unknown) else facts.Hints(tuple((one.text, one.advice) for one in reply.hints))
 
 
-def _mirror(status: Probe[changelog_pb2.MirrorStatusReply]) -> facts.Mirror | facts.Unknown:
+def _mirror(status: Probe[changelog_pb2.MirrorStatusReply]) -> facts.MirrorFacts | facts.Unknown:
     reply = status.result()
     if isinstance(reply, facts.Unknown):
         return reply
-    return facts.Mirror(reply.source, reply.lag_ms, reply.trouble, reply.data_trouble)
+    return facts.MirrorFacts(reply.source, reply.lag_ms, reply.trouble, reply.data_trouble)

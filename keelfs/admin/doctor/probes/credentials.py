@@ -22,22 +22,22 @@ if TYPE_CHECKING:
 
 
 def observe_files(probes: Probes, ca: Path, cert: Path, key: Path) -> None:
-    probes.observe(facts.Certificate, cert, lambda: certificate(load_certificates(cert), ca))
+    probes.observe(facts.CertificateFacts, cert, lambda: certificate(load_certificates(cert), ca))
     probes.observe(facts.KeyFile, key, partial(_key_file, key))
 
 
 def observe_token_file(probes: Probes, path: Path) -> None:
-    probes.observe(facts.Token, path, lambda: token(read_token(path)))
+    probes.observe(facts.TokenFacts, path, lambda: token(read_token(path)))
     probes.observe(facts.KeyFile, path, partial(_key_file, path))
 
 
-def certificate(chain: Sequence[Certificate], ca: Path) -> facts.Certificate:
+def certificate(chain: Sequence[Certificate], ca: Path) -> facts.CertificateFacts:
     """`chain`: a certificate, then any intermediate ones. Raises CertificateError."""
     own = chain[0]
     issuers = [one for one in (*load_certificates(ca), *chain[1:]) if issued_by(own, (one,))]
     expires = min(own.not_valid_after_utc, max((one.not_valid_after_utc for one in issuers), default=own.not_valid_after_utc))
     hosts, uris = alternative_names(own)
-    return facts.Certificate(
+    return facts.CertificateFacts(
         owner=" and ".join(map(str, principals(uris))) or common_name(own.subject),
         ca=common_name(own.issuer),
         starts_s=int(own.not_valid_before_utc.timestamp()),
@@ -48,10 +48,10 @@ def certificate(chain: Sequence[Certificate], ca: Path) -> facts.Certificate:
     )
 
 
-def token(text: str) -> facts.Token:
+def token(text: str) -> facts.TokenFacts:
     """Raises Denied."""
     parsed = tokens.parse(text)
-    return facts.Token(parsed.identity, parsed.starts_s, parsed.expires_s, time.time())
+    return facts.TokenFacts(parsed.identity, parsed.starts_s, parsed.expires_s, time.time())
 
 
 def _key_file(path: Path) -> facts.KeyFile:

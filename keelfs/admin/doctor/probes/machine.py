@@ -25,7 +25,7 @@ from google.protobuf.internal import api_implementation
 from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.probe import Probes
 from keelfs.admin.doctor.probes import credentials
-from keelfs.admin.doctor.scope import LOCK, DataDirectory, Scope
+from keelfs.admin.doctor.scope import LOCK, DataDirectory, DoctorScope
 from keelfs.admin.node import local_plan, node_settings
 from keelfs.admin.node.node_directory import UNFINISHED_NAME
 from keelfs.base.errors import ClientError
@@ -45,21 +45,21 @@ _BLOCKERS: Final = {
 }
 
 
-def observe(probes: Probes, scope: Scope) -> None:
+def observe(probes: Probes, scope: DoctorScope) -> None:
     probes.note(facts.Kernel, "", facts.Kernel(platform.release()))
     probes.observe(facts.Fuse, "", partial(_fuse, needed=not scope.is_running_here), math.ceil(_TRIAL_S / probes.limit_s))
     probes.observe(facts.UserMounts, "", _user_mounts)
     probes.observe(facts.Python, "", _python)
-    probes.observe(facts.Memory, "", _memory)
+    probes.observe(facts.MemoryFacts, "", _memory)
     probes.observe(facts.ClockSync, "", _clock_sync)
     if not scope.is_running_here:
         probes.note(facts.Descriptors, "", facts.Descriptors(0, True, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     for directory in scope.directories:
         data = directory.path
-        probes.observe(facts.Server, data, partial(_server, directory))
+        probes.observe(facts.ServerFacts, data, partial(_server, directory))
         probes.observe(facts.Descriptors, data, partial(_server_descriptors, data))
-        probes.observe(facts.Space, data, partial(space, "data", data))
-        probes.observe(facts.Fsync, data, partial(_fsync, data), steps=2)
+        probes.observe(facts.SpaceFacts, data, partial(space, "data", data))
+        probes.observe(facts.FsyncFacts, data, partial(_fsync, data), steps=2)
     for node in [probes.start(partial(node_settings.read, one.path)) for one in scope.directories]:
         if isinstance(found := node.result(), node_settings.NodeSettings) and found.tls_ca:
             credentials.observe_files(probes, Path(found.tls_ca), Path(found.tls_cert), Path(found.tls_key))
@@ -99,13 +99,13 @@ def _python() -> facts.Python:
     return facts.Python(platform.python_version(), is_optimised, tuple(name for name in kinds if kinds[name] == "python"))
 
 
-def _memory() -> facts.Memory:
+def _memory() -> facts.MemoryFacts:
     kib = dict(re.findall(r"(\w+):\s+(\d+) kB", Path("/proc/meminfo").read_text()))
     sizes = [int(kib[name]) << 10 for name in ("MemAvailable", "MemTotal")]
     with contextlib.suppress(OSError, ValueError):  # a container's limit; "max" is none
         limit = int(Path("/sys/fs/cgroup/memory.max").read_text())
         sizes = [min(size, limit) for size in sizes]
-    return facts.Memory(*sizes)
+    return facts.MemoryFacts(*sizes)
 
 
 def _clock_sync() -> facts.ClockSync | facts.Unknown:
@@ -113,14 +113,14 @@ def _clock_sync() -> facts.ClockSync | facts.Unknown:
     return facts.ClockSync(state != _TIME_ERROR) if state >= 0 else facts.Unknown("this process may not call adjtimex(2)")
 
 
-def _server(directory: DataDirectory) -> facts.Server:
+def _server(directory: DataDirectory) -> facts.ServerFacts:
     blocker = next((why for name, why in _BLOCKERS.items() if (directory.path / name).exists()), "")
     node = None
     try:
         node = node_settings.read(directory.path)
     except ClientError as error:
         blocker = str(error)
-    return facts.Server(local_plan.holder(directory.path / LOCK), directory.start, blocker, node.name if node else "")
+    return facts.ServerFacts(local_plan.holder(directory.path / LOCK), directory.start, blocker, node.name if node else "")
 
 
 def _server_descriptors(data: Path) -> facts.Descriptors | facts.Unknown:
@@ -138,12 +138,12 @@ def descriptors(pid: int, *, is_server: bool) -> facts.Descriptors | facts.Unkno
         return facts.Unknown(f"only root may look at process {pid}: it is another user's, or has a volume's key")
 
 
-def space(use: str, path: Path, free_share: float = 0.0) -> facts.Space:
+def space(use: str, path: Path, free_share: float = 0.0) -> facts.SpaceFacts:
     found = os.statvfs(path)
-    return facts.Space(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, free_share)
+    return facts.SpaceFacts(use, found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize, free_share)
 
 
-def _fsync(directory: Path) -> facts.Fsync:
+def _fsync(directory: Path) -> facts.FsyncFacts:
     """Overwrites one block of a file without a name, as the log overwrites preallocated space."""
     durations_s, block = [], os.urandom(4096)
     with tempfile.TemporaryFile(dir=directory) as file:
@@ -152,4 +152,4 @@ def _fsync(directory: Path) -> facts.Fsync:
             os.pwrite(file.fileno(), block, 0)
             os.fdatasync(file.fileno())
             durations_s.append(time.monotonic() - began_s)
-    return facts.Fsync(statistics.median(durations_s))
+    return facts.FsyncFacts(statistics.median(durations_s))

@@ -16,13 +16,13 @@ from keelfs.admin.mounting.live_statistics import report_of
 from keelfs.base.errors import ClientError
 from keelfs.base.mount_table import mounted_at
 from keelfs.config.mounted import MountRecord
-from keelfs.config.target import Mount, keelfs_mounts
+from keelfs.config.target import MountTableEntry, keelfs_mounts
 from keelfs.protos.report_pb2 import MountReport
 
 _REPORTED: Final = tuple(field.name for field in fields(facts.MountState) if field.name != "own_version")
 
 
-def served_at(mount: Mount) -> Path:
+def served_at(mount: MountTableEntry) -> Path:
     """The mountpoint that the mount's process knows. That of a bind mount is another one."""
     if MountRecord(mount.mountpoint).pid() is not None:
         return mount.mountpoint
@@ -35,7 +35,7 @@ def _device(mountpoint: Path) -> str:
     return found.device if found is not None else "0:0"
 
 
-def observe(probes: Probes, mount: Mount) -> Probe[MountReport]:
+def observe(probes: Probes, mount: MountTableEntry) -> Probe[MountReport]:
     """Returns the probe for the mount's report."""
     path, served = mount.mountpoint, served_at(mount)
     record = MountRecord(served)
@@ -48,14 +48,14 @@ def observe(probes: Probes, mount: Mount) -> Probe[MountReport]:
         return report
     probes.observe(facts.Descriptors, path, partial(machine.descriptors, pid, is_server=False))
     for cache, free_share in record.cache_dirs().items():
-        probes.observe(facts.Space, cache, partial(_cache_space, cache, free_share))
+        probes.observe(facts.SpaceFacts, cache, partial(_cache_space, cache, free_share))
     files = {name: Path(file) for name, file in record.credentials().items()}
     if "tls_cert" in files:
         credentials.observe_files(probes, files["tls_ca"], files["tls_cert"], files["tls_key"])
     elif "token_file" in files:
         credentials.observe_token_file(probes, files["token_file"])
     elif files:
-        probes.note(facts.Token, path, facts.Unknown("the mount has its token in memory, not in a file"))
+        probes.note(facts.TokenFacts, path, facts.Unknown("the mount has its token in memory, not in a file"))
     return report
 
 
@@ -68,7 +68,9 @@ def _statfs(path: Path) -> int | facts.Unknown:
     return 0 if is_asked else facts.Unknown("only the user who has mounted it can access it; run this as that user")
 
 
-def _liveness(mount: Mount, pid: int | None, answer: Probe[int], report: Probe[MountReport]) -> facts.Liveness | facts.Unknown:
+def _liveness(
+    mount: MountTableEntry, pid: int | None, answer: Probe[int], report: Probe[MountReport]
+) -> facts.Liveness | facts.Unknown:
     found = answer.result()
     if isinstance(found, facts.Unknown) and not found.failed:
         return found
@@ -104,5 +106,5 @@ def _state(report: Probe[MountReport]) -> facts.MountState | facts.Unknown:
     return facts.MountState(own_version=__version__, **{name: getattr(found, name) for name in _REPORTED})
 
 
-def _cache_space(cache: Path, free_share: float) -> facts.Space | facts.Unknown:
+def _cache_space(cache: Path, free_share: float) -> facts.SpaceFacts | facts.Unknown:
     return machine.space("cache", cache, free_share) if cache.is_dir() else facts.Unknown("the mount has no block cache")

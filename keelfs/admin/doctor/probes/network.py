@@ -33,25 +33,27 @@ _POLL_S: Final = 0.01
 
 
 class _Visit(NamedTuple):
-    route: facts.Route | facts.Unknown
-    certificate: facts.Certificate | None
+    route: facts.RouteFacts | facts.Unknown
+    certificate: facts.CertificateFacts | None
 
 
-def observe(probes: Probes, name: str, ports: Sequence[facts.Port], ca: Path | None) -> None:
+def observe(probes: Probes, name: str, ports: Sequence[facts.PortFacts], ca: Path | None) -> None:
     """`ports`: the client port, the admin port, and perhaps the peer port. `ca`: None without TLS."""
     trips = [probes.start(partial(_round_trip_s, port.address, probes.limit_s), steps=2) for port in ports]
     visit = probes.start(partial(_visit, ports[0].address, ca, probes.limit_s), steps=3)
-    probes.observe(facts.Ports, name, partial(_ports, ports, trips, visit), steps=4)
-    probes.observe(facts.Route, name, partial(_route, visit), steps=4)
+    probes.observe(facts.ReachabilityFacts, name, partial(_ports, ports, trips, visit), steps=4)
+    probes.observe(facts.RouteFacts, name, partial(_route, visit), steps=4)
     if ca is not None:
-        probes.observe(facts.Certificate, name, partial(_certificate, visit, parse_address(ports[1].address).host), steps=4)
+        probes.observe(
+            facts.CertificateFacts, name, partial(_certificate, visit, parse_address(ports[1].address).host), steps=4
+        )
 
 
-def _ports(ports: Sequence[facts.Port], trips: Sequence[Probe[float]], visit: Probe[_Visit]) -> facts.Ports:
+def _ports(ports: Sequence[facts.PortFacts], trips: Sequence[Probe[float]], visit: Probe[_Visit]) -> facts.ReachabilityFacts:
     results = [trip.result() for trip in trips]
     if not isinstance(results[0], facts.Unknown) and isinstance(visited := visit.result(), facts.Unknown):
         results[0] = visited
-    return facts.Ports(
+    return facts.ReachabilityFacts(
         tuple(
             port._replace(error=found.why) if isinstance(found, facts.Unknown) else port._replace(round_trip_s=found)
             for port, found in zip(ports, results, strict=True)
@@ -62,12 +64,12 @@ def _ports(ports: Sequence[facts.Port], trips: Sequence[Probe[float]], visit: Pr
 _UNREACHED: Final = facts.Unknown("its client port does not work")
 
 
-def _route(visit: Probe[_Visit]) -> facts.Route | facts.Unknown:
+def _route(visit: Probe[_Visit]) -> facts.RouteFacts | facts.Unknown:
     found = visit.result()
     return _UNREACHED if isinstance(found, facts.Unknown) else found.route
 
 
-def _certificate(visit: Probe[_Visit], admin_host: str) -> facts.Certificate | facts.Unknown:
+def _certificate(visit: Probe[_Visit], admin_host: str) -> facts.CertificateFacts | facts.Unknown:
     found = visit.result()
     if isinstance(found, facts.Unknown) or found.certificate is None:
         return _UNREACHED
@@ -111,7 +113,7 @@ def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unkn
             return _Visit(_send_large(secure, host, limit_s), credentials.certificate([shown], ca))
 
 
-def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.Route | facts.Unknown:
+def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.RouteFacts | facts.Unknown:
     """Sends a frame without its last byte, which the node never looks at, and waits until TCP has acknowledged all of it."""
     until_s, arrived = time.monotonic() + limit_s, False
     try:
@@ -123,7 +125,7 @@ def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.R
         pass
     except OSError:
         return facts.Unknown("the node has closed the connection; it may expect TLS")
-    return facts.Route(host, _tcp_info(connection)[0], _LARGE_BYTES, arrived)
+    return facts.RouteFacts(host, _tcp_info(connection)[0], _LARGE_BYTES, arrived)
 
 
 def _unacknowledged(connection: socket.socket) -> bool:

@@ -29,10 +29,10 @@ from keelfs.client.blocks.url_source import UrlSource
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.terms import Terms
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import Access
+from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects import ownership, policies
-from keelfs.objects.cloud.bucket import Bucket
+from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.object_store import NoCredentials, ObjectMissing, ObjectStoreError
 from keelfs.objects.stores import is_local, open_store
 from keelfs.objects.volume_settings import VolumeSettings
@@ -57,10 +57,10 @@ def observe(probes: Probes, remote: Remote, urls: Sequence[VolumeUrl], *, needs_
     for url, session in sessions.items():
         name = f"{url.volume}/{url.subdir.decode(errors='replace')}".rstrip("/")
         if isinstance(found := session.result(), facts.Unknown):
-            probes.note(facts.Session, name, found)
-            probes.note(facts.Store, name, facts.Unknown("without a session, the volume's store is not known"))
+            probes.note(facts.SessionFacts, name, found)
+            probes.note(facts.StoreFacts, name, facts.Unknown("without a session, the volume's store is not known"))
         else:
-            probes.note(facts.Session, name, facts.Session(found.terms))
+            probes.note(facts.SessionFacts, name, facts.SessionFacts(found.terms))
             _observe_stores(probes, url.volume, found, writes=not (remote.read_only or found.terms.read_only), keys=needs_keys)
     return any(isinstance(session.result(), _Attached) for session in sessions.values())
 
@@ -77,7 +77,7 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
     meta = await MetaClient.connect(
         url,
         f"{socket.gethostname()}: keelfs doctor (process {os.getpid()})",
-        access=Access(remote.tls.context() if remote.tls is not None else None, remote.insecure, remote.token),
+        access=ConnectionSecurity(remote.tls.context() if remote.tls is not None else None, remote.insecure, remote.token),
         timeouts=Timeouts(attach_s=limit_s, election_s=limit_s, full_s=0, read_s=limit_s, close_s=limit_s / 2),
         # An ordinary attach may recall a lease, or replace the session of a mount that is cut off. A diagnosis must not.
         options=meta_pb2.Attach(diagnostic=True, consistency=meta_pb2.LOCAL),  # LOCAL: a mirror need not ask its source
@@ -99,11 +99,11 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
 def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes: bool, keys: bool) -> None:
     settings = attached.settings
     if isinstance(attached.signed, facts.Unknown):
-        probes.note(facts.Store, settings.store_url, attached.signed)
+        probes.note(facts.StoreFacts, settings.store_url, attached.signed)
         return
     stores = [url for url in (settings.mirror_store, settings.store_url, settings.previous_store) if url]
     for url, signed in zip(stores, attached.signed, strict=False):
-        probes.observe(facts.Store, url, partial(_presigned, signed), steps=2)
+        probes.observe(facts.StoreFacts, url, partial(_presigned, signed), steps=2)
         probes.observe(facts.StoreClock, url, partial(_clock, url, signed), steps=2)
     prefix = settings.objects(volume).prefix
     for url in stores:
@@ -114,24 +114,24 @@ def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes:
         # At a mirror, the source's store may be away; the record of ownership is there.
         owner_id = None if settings.mirror_store else ownership.OwnerId(attached.cluster, settings.uuid)
         direct = partial(_direct, url, prefix, owner_id, writes=writes and url != settings.previous_store, needs_keys=keys)
-        probes.observe(facts.Store, url, direct, steps=3)
+        probes.observe(facts.StoreFacts, url, direct, steps=3)
         if not is_local(url):
             probes.observe(facts.StoreClock, url, partial(_clock, url, ""), steps=3)
         else:
-            probes.observe(facts.Space, url, partial(_space, Path(unquote(urlsplit(url).path))))
+            probes.observe(facts.SpaceFacts, url, partial(_space, Path(unquote(urlsplit(url).path))))
 
 
 def _policies(url: str, prefixes: Sequence[str], limit_s: float) -> facts.StorePolicies:
     return facts.StorePolicies(tuple(policies.check(url, prefixes=prefixes, limit_s=limit_s)))
 
 
-def _space(path: Path) -> facts.Space | facts.Unknown:
+def _space(path: Path) -> facts.SpaceFacts | facts.Unknown:
     return machine.space("store", path) if path.is_dir() else facts.Unknown("there is no such directory on this machine")
 
 
 def _direct(
     url: str, prefix: str, owner_id: ownership.OwnerId | None, *, writes: bool, needs_keys: bool
-) -> facts.Store | facts.Unknown:
+) -> facts.StoreFacts | facts.Unknown:
     try:
         with contextlib.closing(open_store(url, create=False)) as store:
             foreign = ""
@@ -143,13 +143,13 @@ def _direct(
             except ownership.NotOwner as error:
                 foreign = str(error)
             latency_s = _fastest_s(partial(store.probe, ownership.record_key(prefix)))
-            return facts.Store("write" if writes else "read", latency_s, foreign)
+            return facts.StoreFacts("write" if writes else "read", latency_s, foreign)
     except NoCredentials:
-        why = f"this command has no credentials for the store; as for a mount, set {Bucket.of(url).cloud.credentials}"
+        why = f"this command has no credentials for the store; as for a mount, set {BucketUrl.of(url).cloud.credentials}"
         return facts.Unknown(why, failed=needs_keys)
 
 
-def _presigned(signed: str) -> facts.Store:
+def _presigned(signed: str) -> facts.StoreFacts:
     from keelfs.objects.cloud.url_client import UrlClient  # here: its libraries take a tenth of a second
 
     def read() -> None:
@@ -157,7 +157,7 @@ def _presigned(signed: str) -> facts.Store:
             client.get(signed, "the probe object")
 
     with contextlib.closing(UrlClient()) as client:
-        return facts.Store("presigned", _fastest_s(read))
+        return facts.StoreFacts("presigned", _fastest_s(read))
 
 
 def _fastest_s(request: Callable[[], None]) -> float:
@@ -173,9 +173,9 @@ def _clock(url: str, signed: str) -> facts.StoreClock | facts.Unknown:
     from keelfs.objects.cloud.store import CloudStore
     from keelfs.objects.cloud.url_client import UrlClient
 
-    endpoint = signed or Bucket.of(url).endpoint
+    endpoint = signed or BucketUrl.of(url).endpoint
     if not endpoint:
-        with contextlib.closing(CloudStore(Bucket.of(url))) as store:
+        with contextlib.closing(CloudStore(BucketUrl.of(url))) as store:
             endpoint = store.endpoint
     with contextlib.closing(UrlClient()) as client:
         before_s = time.time()

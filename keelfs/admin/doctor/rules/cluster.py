@@ -11,7 +11,7 @@ from keelfs.admin.doctor import facts
 from keelfs.admin.doctor.rules.machine import SET_CLOCK
 from keelfs.admin.doctor.verdict import Verdicts, ok, problem, skipped, warning
 from keelfs.admin.node import cluster_view
-from keelfs.admin.node.problems import Kind
+from keelfs.admin.node.problems import ProblemKind
 from keelfs.base.console import age_text, counted, duration_text, size_text
 from keelfs.metaserver.access.tokens import SKEW_S
 
@@ -19,15 +19,15 @@ _ROUND_TRIP_MAX_S: Final = 0.02
 _NAMED_MAX: Final = 10
 _MTU_MIN: Final = 1280  # what IPv6 requires; tunnels leave more
 _OFFSET_MAX_S: Final = 2.0
-_OF_BACKUPS: Final = (Kind.BACKUP_MISSING, Kind.REHEARSAL_FAILED)
+_OF_BACKUPS: Final = (ProblemKind.BACKUP_MISSING, ProblemKind.REHEARSAL_FAILED)
 
 
-def health(fact: facts.Health) -> Verdicts:
+def health(fact: facts.HealthFacts) -> Verdicts:
     view = fact.view
     others = tuple([replace(one, backups=None) for one in view.others])
     verdict = cluster_view.judge(replace(view, backups=None, others=others))  # they have a check of their own
     for one in verdict.problems:
-        silent = one.subject if one.kind is Kind.NODE_SILENT else None
+        silent = one.subject if one.kind is ProblemKind.NODE_SILENT else None
         yield problem(one.text, one.advice, down=verdict.level is cluster_view.Level.DOWN, silent=silent)
     for one in view.every_warning:
         yield warning(one.text, one.advice)
@@ -39,7 +39,7 @@ def health(fact: facts.Health) -> Verdicts:
         )
 
 
-def backups(fact: facts.Health) -> Verdicts:
+def backups(fact: facts.HealthFacts) -> Verdicts:
     every = fact.view.every_backup
     troubles = [one for one in cluster_view.judge(fact.view).problems if one.kind in _OF_BACKUPS]
     for trouble in troubles:
@@ -62,12 +62,12 @@ def backups(fact: facts.Health) -> Verdicts:
         yield ok(f"{text}; in a mirror's own store: {mirrored}")
 
 
-def session(fact: facts.Session) -> Verdicts:
+def session(fact: facts.SessionFacts) -> Verdicts:
     mode = "read-only" if fact.terms.read_only else "append-only" if fact.terms.append_only else "read-write"
     yield ok(f"these credentials can mount it {mode}")
 
 
-def ports(fact: facts.Ports) -> Verdicts:
+def ports(fact: facts.ReachabilityFacts) -> Verdicts:
     for port in fact.ports:
         if port.error:
             text = f"the {port.use} port {port.address} does not work from here: {port.error}"
@@ -81,7 +81,7 @@ def ports(fact: facts.Ports) -> Verdicts:
             yield ok(text)
 
 
-def mtu(fact: facts.Route) -> Verdicts:
+def mtu(fact: facts.RouteFacts) -> Verdicts:
     size = size_text(fact.sent_bytes)
     if not fact.arrived:
         yield problem(
@@ -120,7 +120,7 @@ def versions(fact: facts.Versions) -> Verdicts:
         yield ok(f"this command, {nodes} and {mounts} run {fact.own}")
 
 
-def mirror(fact: facts.Mirror) -> Verdicts:
+def mirror(fact: facts.MirrorFacts) -> Verdicts:
     if not fact.source:
         return
     text, advice = f"{age_text(fact.lag_ms // 1000)} behind its source {fact.source}", "keelfs mirror status shows details"

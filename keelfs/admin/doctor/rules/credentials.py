@@ -15,7 +15,7 @@ from keelfs.metaserver.access.tokens import SKEW_S
 from keelfs.tls.certificate_expiry import ADVICE, URGENT_BEFORE_S, date, is_near
 
 
-def certificate(fact: facts.Certificate) -> Verdicts:
+def certificate(fact: facts.CertificateFacts) -> Verdicts:
     whose = f"the certificate of {fact.owner}"
     if not fact.is_trusted:
         yield problem(f"{whose} was signed by {fact.ca}, which is not in the CA file", "use the ca.crt of the same cluster")
@@ -42,7 +42,7 @@ def key(fact: facts.KeyFile) -> Verdicts:
         yield ok(f"private (mode {fact.mode:o})")
 
 
-def token(fact: facts.Token) -> Verdicts:
+def token(fact: facts.TokenFacts) -> Verdicts:
     left_s, advice = int(fact.expires_s - fact.now_s), "replace it with one of the same label: keelfs token create"
     if left_s <= 0:
         yield problem(f"the token of {fact.identity} expired on {date(fact.expires_s)}", advice)

@@ -115,7 +115,7 @@ def python(fact: facts.Python) -> Verdicts:
         yield ok(f"Python {fact.version}, optimized")
 
 
-def memory(fact: facts.Memory) -> Verdicts:
+def memory(fact: facts.MemoryFacts) -> Verdicts:
     text = f"{size_text(fact.available_bytes)} of {size_text(fact.total_bytes)} available"
     if fact.available_bytes < _MEMORY_MIN_BYTES:
         yield warning(f"only {text}; a mount that is killed loses unsynced data", "add memory, or lower --buffer-size")
@@ -146,7 +146,7 @@ def descriptors(fact: facts.Descriptors) -> Verdicts:
         yield ok(f"{text} file descriptors")
 
 
-def server(fact: facts.Server) -> Verdicts:
+def server(fact: facts.ServerFacts) -> Verdicts:
     if fact.pid is not None:
         yield ok(f"process {fact.pid} runs")
     elif fact.blocker:
@@ -161,7 +161,7 @@ def server(fact: facts.Server) -> Verdicts:
         )
 
 
-def space(fact: facts.Space) -> Verdicts:
+def space(fact: facts.SpaceFacts) -> Verdicts:
     text = f"{size_text(fact.available_bytes)} of {size_text(fact.size_bytes)} free"
     effect, advice = _FULL[fact.use]
     if fact.available_bytes < _RESERVE_BYTES and fact.use != "cache":
@@ -172,7 +172,7 @@ def space(fact: facts.Space) -> Verdicts:
         yield ok(text)
 
 
-def fsync(fact: facts.Fsync) -> Verdicts:
+def fsync(fact: facts.FsyncFacts) -> Verdicts:
     text = f"a durable write takes {duration_text(fact.median_s)}"
     if fact.median_s > _FSYNC_MAX_S:
         yield warning(f"{text}, and each fsync on a mount waits for one", "use a local SSD that no other busy program shares")

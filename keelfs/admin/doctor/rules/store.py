@@ -24,14 +24,14 @@ _TESTED: Final = {
 }
 
 
-def access(fact: facts.Store) -> Verdicts:
+def access(fact: facts.StoreFacts) -> Verdicts:
     if fact.foreign:
         yield problem(fact.foreign, "mount with -o ro; or, if that cluster no longer exists: keelfs volume claim URL")
     else:
         yield ok(_TESTED[fact.tested])
 
 
-def latency(fact: facts.Store) -> Verdicts:
+def latency(fact: facts.StoreFacts) -> Verdicts:
     text = f"a small request takes {duration_text(fact.latency_s)}"
     if fact.latency_s > _LATENCY_MAX_S:
         yield warning(text, "check the store's load; use a store in this region, or a larger --cache-size")

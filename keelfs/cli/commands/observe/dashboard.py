@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keelfs.base import extras
-from keelfs.base.background import Ready
+from keelfs.base.background import ReadyPipe
 from keelfs.base.console import say, show
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
@@ -27,7 +27,7 @@ from keelfs.metaserver.config import ServerError, is_loopback, split_address
 
 if TYPE_CHECKING:
     from keelfs.client.session.tls import ClientTlsFiles
-    from keelfs.csi.view.observer import Observer
+    from keelfs.csi.view.observer import KubernetesObserver
     from keelfs.dashboard.clients import Clients
     from keelfs.dashboard.logins import Logins
 
@@ -57,7 +57,7 @@ def dashboard(
     import asyncio
 
     from keelfs import web_server
-    from keelfs.dashboard.app import Dashboard, Options
+    from keelfs.dashboard.app import Dashboard, DashboardOptions
     from keelfs.dashboard.clients import Clients
     from keelfs.metrics.endpoint import serving_in_client
     from keelfs.metrics.process import BASIC
@@ -67,21 +67,21 @@ def dashboard(
     tls, names = site.tls_files(addresses), {name.lower() for name in (*(hosts or ()), socket.gethostname())}
     clients = Clients(addresses, tls, insecure=site.insecure)
     if behind is not None:
-        options = Options(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
+        options = DashboardOptions(tls is not None, frozenset({*names, addresses[0].rpartition(":")[0].lower()}), allow_actions)
         config = web_server.configure(Dashboard(clients, options).app, None, None)
         asyncio.run(web_server.serve(config, web_server.behind_server(behind)))
         return
     host, port = _address(address, tls, cert, key)
     _require_role(clients)
     observer = _observer(driver_namespace) if kubernetes else None
-    made = Dashboard(clients, Options(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
+    made = Dashboard(clients, DashboardOptions(cert is not None, frozenset({*names, host.lower()}), allow_actions, observer))
     with web_server.on_port(host, port) as listening:
         shown = socket.gethostname() if host in ("0.0.0.0", "::") else host
         origin = f"{'https' if cert else 'http'}://{Address(shown, listening.getsockname()[1])}"
 
         def ready() -> None:
             _announce(origin, made.logins, tls, allow_actions)
-            Ready(ready_fd).tell()
+            ReadyPipe(ready_fd).tell()
 
         async def run() -> None:
             async with serving_in_client(metrics, BASIC, None):
@@ -90,11 +90,11 @@ def dashboard(
         asyncio.run(run())
 
 
-def _observer(namespace: str) -> Observer:
+def _observer(namespace: str) -> KubernetesObserver:
     from keelfs.csi.api import Api
-    from keelfs.csi.view.observer import Observer
+    from keelfs.csi.view.observer import KubernetesObserver
 
-    return Observer(Api.connect("dashboard"), namespace)
+    return KubernetesObserver(Api.connect("dashboard"), namespace)
 
 
 def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:

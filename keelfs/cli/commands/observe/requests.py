@@ -19,14 +19,14 @@ from typing import Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs.admin.mounting import live_statistics
-from keelfs.admin.mounting.time_profile import Usage, ranking, usage_of
+from keelfs.admin.mounting.time_profile import TimeUsage, ranking, usage_of
 from keelfs.base.console import counted, duration_text, emit_json, say, show, size_text
 from keelfs.base.printable import plain
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands.shared_options import JsonOption
 from keelfs.client.statistics.meter import GROUPS
-from keelfs.client.statistics.operation_log import Batch, Filter, Operation
+from keelfs.client.statistics.operation_log import Filter, LoggedOperation, OperationBatch
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import mount_of
 
@@ -96,7 +96,7 @@ class By(enum.StrEnum):
 _ROW: Final = "{:>9} {:>5} {:>7} {:>9} {:>9}  {:<16}  {}"  # no table: it would fold long paths
 _SAMPLES_MIN: Final = 10  # of an estimate that needs no warning
 _ON_DIRECTORY: Final = frozenset(("opendir", "readdir", "readdirplus", "releasedir", "fsyncdir"))
-_KEYS: Final[dict[By, Callable[[Operation], str]]] = {
+_KEYS: Final[dict[By, Callable[[LoggedOperation], str]]] = {
     By.OPERATION: lambda one: one.operation,
     By.PROCESS: lambda one: one.process or (str(one.pid) if one.pid else "-"),
     By.USER: lambda one: _user(one.uid),
@@ -105,7 +105,7 @@ _KEYS: Final[dict[By, Callable[[Operation], str]]] = {
 }
 
 
-def describe(batch: Batch, by: Sequence[By], top: int) -> dict[str, Any]:
+def describe(batch: OperationBatch, by: Sequence[By], top: int) -> dict[str, Any]:
     """The profile, as `--json` writes it."""
     since_ns, until_ns = batch.span_ns
     return {
@@ -137,7 +137,7 @@ def profile(
     if as_json:
         emit_json(facts)
         return
-    total = Usage(**facts["total"])
+    total = TimeUsage(**facts["total"])
     waiting = f" ({total.waiting} still waiting)" if total.waiting else ""
     operations = counted(total.count, "operation", "operations")
     found = f"{operations}{waiting} took {duration_text(total.time_s)}" if total.count else _nothing(selection)
@@ -175,7 +175,7 @@ def _row(row: dict[str, Any], total_s: float, label: str | None) -> str:
     return _ROW.format(time, f"{row['time_s'] / total_s:.0%}", row["count"], mean, longest, place, name)
 
 
-def _process_labels(operations: Sequence[Operation]) -> dict[str, str]:
+def _process_labels(operations: Sequence[LoggedOperation]) -> dict[str, str]:
     pids: dict[str, set[int]] = defaultdict(set)
     for one in operations:
         pids[one.process].add(one.pid)
@@ -185,14 +185,14 @@ def _process_labels(operations: Sequence[Operation]) -> dict[str, str]:
 # --- log
 
 
-def as_object(one: Operation) -> dict[str, Any]:
+def as_object(one: LoggedOperation) -> dict[str, Any]:
     """An operation, as `--json` writes it."""
     facts = one._asdict()
     del facts["weight"]
     return facts
 
 
-def _line(one: Operation) -> str:
+def _line(one: LoggedOperation) -> str:
     began = datetime.datetime.fromtimestamp(one.time_ns / 1e9).time().isoformat("microseconds")
     who = f"{one.process}[{one.pid}]" if one.pid else "-"
     more = f" -> {one.target}" if one.target else f" ({size_text(one.bytes)})" if one.bytes else ""

@@ -42,7 +42,7 @@ def top(
         raise typer.BadParameter(f"--sort {sort!r} is not an order; choose one of {_ORDERS}")
     interval_s, volume = max(parse_duration(interval), _INTERVAL_MIN_S), _volume(server)
     is_live = not (once or as_json) and sys.stdin.isatty() and sys.stdout.isatty() and not out.is_dumb_terminal
-    with contextlib.closing(readings.Reader(server_admin_addresses(server, admin_at), server, volume)) as reader:
+    with contextlib.closing(readings.ClusterPoller(server_admin_addresses(server, admin_at), server, volume)) as reader:
         first = reader.read(sort, out.height if is_live else limit)
         error = first.error
         if error is not None and (as_json or first.view is None or error.exit_code != ExitCode.UNAVAILABLE):

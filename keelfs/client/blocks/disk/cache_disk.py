@@ -22,10 +22,10 @@ from keelfs.base.buffers import Buffer, joined
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
 from keelfs.client.blocks.disk.files import OPEN_FLAGS, PIECES, TEMPORARY
-from keelfs.client.blocks.disk.health import DAMAGE, ERROR, Health
-from keelfs.client.blocks.disk.policy import Demand, Use
-from keelfs.client.blocks.disk.space import Space
-from keelfs.client.blocks.disk.usage import NO_SPACE, Usage
+from keelfs.client.blocks.disk.health import DAMAGE, ERROR, DiskHealth
+from keelfs.client.blocks.disk.policy import BlockUse, OfferReason
+from keelfs.client.blocks.disk.space import CacheSpace
+from keelfs.client.blocks.disk.usage import NO_SPACE, CacheUsage
 from keelfs.objects import block
 from keelfs.objects.block import BlockCorrupt, BlockId
 from keelfs.objects.local_dir import write_all
@@ -51,7 +51,7 @@ class CacheDisk:
     """The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
 
     `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
-    `owner`: see Usage. `pins`: the directory with the identity's pins."""
+    `owner`: see CacheUsage. `pins`: the directory with the identity's pins."""
 
     def __init__(
         self,
@@ -65,9 +65,9 @@ class CacheDisk:
         self.directory = directory
         self._root = directory_of(directory, identity)
         self.pins = f"{directory}/pins/{os.path.basename(self._root)}"
-        self.health = Health()
-        self.usage = Usage(str(directory), limit_bytes, owner, self.health, now_ns)
-        self.space = Space(str(directory), free_share, self.usage, self.health, now_ns)
+        self.health = DiskHealth()
+        self.usage = CacheUsage(str(directory), limit_bytes, owner, self.health, now_ns)
+        self.space = CacheSpace(str(directory), free_share, self.usage, self.health, now_ns)
         self.dropped = 0
         self._now_ns = now_ns
         self._grain_ns = policy.grain_ns(limit_bytes)
@@ -127,7 +127,7 @@ class CacheDisk:
         path = f"{self._root}/{key}"
         is_there = os.access(path, os.F_OK)
         if renew and is_there:
-            _record(path, Use(self._now_ns(), policy.REUSED))
+            _record(path, BlockUse(self._now_ns(), policy.REUSED))
         elif renew:
             self._warmed[key] = True
             if len(self._warmed) > _WARMED_MAX:
@@ -135,7 +135,7 @@ class CacheDisk:
         return is_there
 
     def _was_read(self, fd: int, info: os.stat_result) -> None:
-        if use := policy.after_read(Use.of(info.st_mtime_ns), self._now_ns(), self._grain_ns):
+        if use := policy.after_read(BlockUse.of(info.st_mtime_ns), self._now_ns(), self._grain_ns):
             _record(fd, use)
 
     # writing
@@ -145,12 +145,12 @@ class CacheDisk:
     ) -> bool:
         """Offer an object, which replaces its pieces. Returns whether the cache has kept it. Without `displaces`, it evicts
         nothing. `is_read` is False for a warm-up, whose block no program has read yet. `is_direct`: bypass the page cache."""
-        demand = Demand.WRITTEN if not displaces else Demand.READ if is_read else Demand.PREFETCHED
+        demand = OfferReason.WRITTEN if not displaces else OfferReason.READ if is_read else OfferReason.PREFETCHED
         path, size, grown = f"{self._root}/{key}", sum(map(len, parts)), 0
         try:
             with self._changing(key):
                 taken = files.pages(size) - files.cost_at(path) - files.cost_at(path + PIECES)
-                with self.space.admitting(path, taken, Demand.WARMED if self._warmed.pop(key, False) else demand) as use:
+                with self.space.admitting(path, taken, OfferReason.WARMED if self._warmed.pop(key, False) else demand) as use:
                     if use is None:
                         return False
                     try:
@@ -172,7 +172,7 @@ class CacheDisk:
             with self._changing(key):
                 if os.access(whole, os.F_OK):
                     return True
-                with self.space.admitting(path, taken, Demand.READ, f"@{pieces[-1][0]}") as use:
+                with self.space.admitting(path, taken, OfferReason.READ, f"@{pieces[-1][0]}") as use:
                     if use is None:
                         return False
                     before = files.cost_at(path)
@@ -206,7 +206,7 @@ class CacheDisk:
     def _changing(self, key: str) -> contextlib.AbstractContextManager[None]:
         return self.health.holding(self._locks[hash(key) % _LOCKS])
 
-    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: Use, is_direct: bool) -> int:
+    def _write(self, path: str, parts: Sequence[Buffer], size: int, use: BlockUse, is_direct: bool) -> int:
         """Returns by how much the directory has grown."""
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
@@ -227,12 +227,12 @@ class CacheDisk:
             os.close(fd)
         return files.pages(size) - replaced
 
-    def _write_pieces(self, path: str, pieces: Sequence[tuple[int, Buffer]], use: Use, block_id: BlockId) -> bool:
+    def _write_pieces(self, path: str, pieces: Sequence[tuple[int, Buffer]], use: BlockUse, block_id: BlockId) -> bool:
         """Returns whether the file is the whole object now."""
         fd, size = self._create(path), pieces[0][0] + len(pieces[0][1])
         try:
             if (info := os.fstat(fd)).st_size == size:
-                use = use._replace(reads=max(use.reads, Use.of(info.st_mtime_ns).reads))
+                use = use._replace(reads=max(use.reads, BlockUse.of(info.st_mtime_ns).reads))
             else:
                 os.ftruncate(fd, size)
             for offset, piece in pieces:
@@ -297,7 +297,7 @@ class CacheDisk:
             self.health.blame(ERROR, f"it fails: {error.strerror}")
 
 
-def _record(file: int | str, use: Use) -> None:
+def _record(file: int | str, use: BlockUse) -> None:
     mtime_ns = use.mtime_ns
     try:  # noqa: SIM105  # `suppress` would take a tenth of a hit's time
         os.utime(file, ns=(mtime_ns, mtime_ns))

@@ -78,13 +78,13 @@ def write_direct(fd: int, data: Buffer, progress: Callable[[], None]) -> None:
     write_all(fd, (view[at:],))
 
 
-class Count(NamedTuple):
+class FolderCount(NamedTuple):
     folder: Folder
     entries: int
     size: int
 
 
-def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], folder: Folder = ()) -> Iterator[Count]:
+def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], folder: Folder = ()) -> Iterator[FolderCount]:
     """Count the directories that sort after `after`, in order. Removes empty ones, and abandoned temporary files."""
     path, below, entries, size = os.path.join(top, *folder), [], 0, 0
     for entry in _listing(path):
@@ -103,13 +103,13 @@ def counts(top: str, after: Folder, now_ns: int, progress: Callable[[], None], f
         with contextlib.suppress(OSError):
             os.rmdir(path)
     if folder > after:
-        yield Count(folder, entries, size)
+        yield FolderCount(folder, entries, size)
     for child in sorted(below):
         if child >= after[: len(child)] and len(child) <= _DEPTH_MAX:
             yield from counts(top, after, now_ns, progress, child)
 
 
-class Sampler:
+class FileSampler:
     """Visits all files again and again. The files of one directory are of similar age, so it reads several directories in
     turns, and chooses them by chance."""
 

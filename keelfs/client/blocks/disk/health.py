@@ -21,7 +21,7 @@ DAMAGE: Final = 4
 _SCORE_MAX: Final = 64  # each tick takes 1 off
 
 
-class Health:
+class DiskHealth:
     def __init__(self) -> None:
         self.ticks = 0
         self._calls: dict[int, int] = {}  # thread -> the tick of its last progress

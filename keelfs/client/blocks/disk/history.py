@@ -18,7 +18,7 @@ _SLOTS_MIN: Final = 1 << 14
 _SLOTS_MAX: Final = 1 << 24
 
 
-class History:
+class ReadHistory:
     """The calls suppress OSError."""
 
     def __init__(self, path: str, limit_bytes: int) -> None:

@@ -23,7 +23,7 @@ _MARKS: Final = (1, 0, 2)
 _READS: Final = {mark: reads for reads, mark in enumerate(_MARKS)}
 
 
-class Demand(enum.Enum):
+class OfferReason(enum.Enum):
     """Why a block is offered to the cache."""
 
     WRITTEN = enum.auto()  # it may never be read, so it takes only free space
@@ -32,14 +32,14 @@ class Demand(enum.Enum):
     WARMED = enum.auto()  # a user has asked for it
 
 
-class Use(NamedTuple):
+class BlockUse(NamedTuple):
     """When a block was last used, and how often it was read: 0, 1 or REUSED."""
 
     at_ns: int
     reads: int
 
     @classmethod
-    def of(cls, mtime_ns: int) -> Use:
+    def of(cls, mtime_ns: int) -> BlockUse:
         mark = mtime_ns % 1000
         return cls(mtime_ns - mark, _READS.get(mark, 1))
 
@@ -61,7 +61,7 @@ class Past(NamedTuple):
 class Candidate(NamedTuple):
     """A file that may be evicted."""
 
-    use: Use
+    use: BlockUse
     path: str
     size: int
 
@@ -71,26 +71,26 @@ def grain_ns(limit_bytes: int) -> int:
     return min(max(limit_bytes // (10 << 30), 1), 60) * SECOND_NS
 
 
-def first_use(demand: Demand, past: Past, now_ns: int) -> Use:
+def first_use(demand: OfferReason, past: Past, now_ns: int) -> BlockUse:
     """Of a block that enters the cache."""
-    if demand is Demand.WRITTEN:
-        return Use(now_ns - KEPT_NS[0], 0)
-    return Use(now_ns, REUSED if demand is Demand.WARMED else bool(past.last_ns) + (demand is Demand.READ))
+    if demand is OfferReason.WRITTEN:
+        return BlockUse(now_ns - KEPT_NS[0], 0)
+    return BlockUse(now_ns, REUSED if demand is OfferReason.WARMED else bool(past.last_ns) + (demand is OfferReason.READ))
 
 
-def after_read(use: Use, now_ns: int, grain_ns: int) -> Use | None:
+def after_read(use: BlockUse, now_ns: int, grain_ns: int) -> BlockUse | None:
     """None if there is nothing new to record."""
     if use.reads and abs(now_ns - use.at_ns) < grain_ns:
         return None
-    return Use(now_ns, min(use.reads + 1, REUSED))
+    return BlockUse(now_ns, min(use.reads + 1, REUSED))
 
 
-def victim(oldest: Iterable[Candidate], demand: Demand, past: Past, now_ns: int, grain_ns: int) -> Candidate | None:
+def victim(oldest: Iterable[Candidate], demand: OfferReason, past: Past, now_ns: int, grain_ns: int) -> Candidate | None:
     """The block to evict, or None if the new one stays out."""
 
     def gives_way(one: Candidate) -> bool:
-        if demand in (Demand.WARMED, Demand.WRITTEN):
-            return demand is Demand.WARMED
+        if demand in (OfferReason.WARMED, OfferReason.WRITTEN):
+            return demand is OfferReason.WARMED
         has_expired = _expiry_ns(one) <= now_ns
         if not past.last_ns:
             return has_expired
@@ -104,7 +104,7 @@ def _expiry_ns(one: Candidate) -> int:
     return one.use.at_ns + KEPT_NS[one.use.reads]
 
 
-class Pool:
+class EvictionPool:
     """The least recently used of the files that were sampled. Those that were reused are listed apart."""
 
     def __init__(self) -> None:

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.client.blocks.disk import files, policy
-from keelfs.client.blocks.disk.health import Health
-from keelfs.client.blocks.disk.history import History
-from keelfs.client.blocks.disk.policy import SECOND_NS, Candidate, Demand, Past, Use
-from keelfs.client.blocks.disk.usage import Usage
+from keelfs.client.blocks.disk.health import DiskHealth
+from keelfs.client.blocks.disk.history import ReadHistory
+from keelfs.client.blocks.disk.policy import SECOND_NS, BlockUse, Candidate, OfferReason, Past
+from keelfs.client.blocks.disk.usage import CacheUsage
 
 _SAMPLES_PER_VICTIM: Final = 8
 _SAMPLES_AT_FIRST: Final = 1024
@@ -46,10 +46,12 @@ def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
     return Shortage(size if info.f_blocks else -(1 << 62), inodes if info.f_files else -(1 << 62))
 
 
-class Space:
+class CacheSpace:
     """Thread-safe. Calls raise OSError. `is_full`: the disk lacks its free share, and there is nothing left to evict."""
 
-    def __init__(self, directory: str, free_share: float, usage: Usage, health: Health, now_ns: Callable[[], int]) -> None:
+    def __init__(
+        self, directory: str, free_share: float, usage: CacheUsage, health: DiskHealth, now_ns: Callable[[], int]
+    ) -> None:
         self.evictions = 0
         self.is_full = False
         self._directory = directory
@@ -59,15 +61,15 @@ class Space:
         self._health = health
         self._now_ns = now_ns
         self._lock = threading.Lock()
-        self._pool = policy.Pool()
-        self._sampler = files.Sampler(self._top, random.Random())
+        self._pool = policy.EvictionPool()
+        self._sampler = files.FileSampler(self._top, random.Random())
         self._searched_ns = 0
         self._has_pins = False
         self._refused_bytes = 0
         self._writing: set[str] = set()
 
     @contextlib.contextmanager
-    def admitting(self, path: str, size: int, demand: Demand, part: str = "") -> Iterator[Use | None]:
+    def admitting(self, path: str, size: int, demand: OfferReason, part: str = "") -> Iterator[BlockUse | None]:
         """Make room for `size` more bytes of a file, and add them to the usage. Write them within the context. It gives the
         file's first use, or None if the file stays out. `part` tells apart the pieces of one file."""
         with self._health.holding(self._lock):
@@ -99,7 +101,7 @@ class Space:
             with self._health.holding(self._lock):  # each time anew, so that new blocks need not wait
                 if self._usage.excess() <= 0 and size <= 0 and inodes <= 0:
                     return
-                if (victim := policy.victim(self._oldest(), Demand.WARMED, Past(), 0, 0)) is None:
+                if (victim := policy.victim(self._oldest(), OfferReason.WARMED, Past(), 0, 0)) is None:
                     return
                 self._usage.add((victim.path, -self._evict(victim)))
             size, inodes = size - victim.size, inodes - 1
@@ -108,14 +110,14 @@ class Space:
         with self._lock:
             self._sampler.close()
 
-    def _admit(self, path: str, size: int, demand: Demand, part: str) -> Use | None:
+    def _admit(self, path: str, size: int, demand: OfferReason, part: str) -> BlockUse | None:
         missing = self._usage.take(path, size)
         lacks = shortage(self._directory, self._free_share)
         if not missing:
             if size <= 0 or (lacks.size + size <= 0 and lacks.inodes < 0):
                 return policy.first_use(demand, Past(), self._now_ns())
             self._usage.add((path, -size))
-        if demand is Demand.WRITTEN or size > self._usage.limit:
+        if demand is OfferReason.WRITTEN or size > self._usage.limit:
             return None
         if not (oldest := self._oldest()) and missing:  # somebody has removed the files
             self._usage.sweep(at_once=True)
@@ -127,7 +129,9 @@ class Space:
             self.ran_out(size)
         return use
 
-    def _replace(self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: Demand) -> Use | None:
+    def _replace(
+        self, oldest: list[Candidate], path: str, part: str, size: int, needed: int, demand: OfferReason
+    ) -> BlockUse | None:
         name = path[len(self._top) :] + part
         history, now_ns, grain_ns = self._history(), self._now_ns(), policy.grain_ns(self._usage.limit)
         past = history.past(name)
@@ -136,7 +140,7 @@ class Space:
             while needed > 0:
                 oldest = self._oldest() if changes else oldest
                 if (victim := policy.victim(oldest, demand, past, now_ns, grain_ns)) is None:
-                    if oldest and demand is Demand.READ:
+                    if oldest and demand is OfferReason.READ:
                         history.note(name, past.after_miss(now_ns, grain_ns))
                     return None
                 changes.append((victim.path, -self._evict(victim)))
@@ -155,8 +159,8 @@ class Space:
             os.rmdir(os.path.dirname(victim.path))
         return freed
 
-    def _history(self) -> History:
-        return History(f"{self._directory}/history", self._usage.limit)
+    def _history(self) -> ReadHistory:
+        return ReadHistory(f"{self._directory}/history", self._usage.limit)
 
     def _oldest(self) -> list[Candidate]:
         """In a small cache, the files that are being written may be the only candidates. Then it waits for them."""
@@ -189,5 +193,5 @@ class Space:
             info = os.lstat(path)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        use = Use.of(info.st_mtime_ns if info.st_mtime_ns < self._now_ns() + _FUTURE_NS else 0)
+        use = BlockUse.of(info.st_mtime_ns if info.st_mtime_ns < self._now_ns() + _FUTURE_NS else 0)
         return Candidate(use, path, files.cost(path, info))

@@ -23,7 +23,7 @@ from typing import Final
 
 from keelfs.client.blocks.disk import files
 from keelfs.client.blocks.disk.files import Folder
-from keelfs.client.blocks.disk.health import Health
+from keelfs.client.blocks.disk.health import DiskHealth
 from keelfs.client.blocks.disk.policy import SECOND_NS
 
 NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
@@ -76,11 +76,11 @@ class _Record:
             self.counted += size
 
 
-class Usage:
+class CacheUsage:
     """Thread-safe. Calls raise OSError. `owner` names the mountpoint, if there is one. The attributes `used` and `limit` are
     as of the last call."""
 
-    def __init__(self, directory: str, limit: int, owner: str, health: Health, now_ns: Callable[[], int]) -> None:
+    def __init__(self, directory: str, limit: int, owner: str, health: DiskHealth, now_ns: Callable[[], int]) -> None:
         self.used = 0
         self.limit = self._own_limit = limit
         self._directory = directory
