@@ -95,6 +95,13 @@ async def test_the_ownership_records_name_a_new_archive(bucket: Bucket, tmp_path
     assert not (await other.restore(tmp_path / "restored")).problems
 
 
+async def test_a_mistyped_file_of_a_new_key_does_not_pass_for_a_change_of_the_key(bucket: Bucket, tmp_path: Path) -> None:
+    said = list[str]()
+    async with bucket.served(tmp_path / "data") as site:
+        await ask(site, lambda client: backup_setup.set_up(client, bucket.store.url, tmp_path / "typo", said.append))
+    assert said[0].endswith("the key has not changed")
+
+
 async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is_ended(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await until(lambda: bucket.archive.volumes()[0], "the volume to be listed")

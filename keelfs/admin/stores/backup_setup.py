@@ -107,6 +107,8 @@ def set_up(
             path.unlink()  # the cluster has refused, and so has never used it
         raise
     if made.secret == key:
+        if file is not None and present and not is_given:  # somebody may have mistyped the name of a new key's file
+            say(f"{file} did not exist, so it now has the cluster's present recovery key; the key has not changed")
         say(f"the cluster's backups go to {made.store}")
         say(f"a restore needs the recovery key {path}; keep a copy of it away from the servers and the store")
     elif not (is_given or present):  # another command was first
