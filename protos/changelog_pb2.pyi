@@ -43,6 +43,7 @@ class Record(_message.Message):
     NUMBERS_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
+    SHOWS_DAMAGE_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     previous: _builtins.int
     """0 = there was none"""
@@ -53,6 +54,8 @@ class Record(_message.Message):
     """keelfs.raft.v1.LogEntry"""
     digest: _builtins.bytes
     """of all changes up to here: the chain digest of docs/internals/state-images.md, 16 bytes"""
+    shows_damage: _builtins.bool
+    """it has met new damage, or has a repair: an older copy of the state may give another result"""
     @_builtins.property
     def errnos(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """per item: 0 = done; empty = all are done"""
@@ -82,10 +85,11 @@ class Record(_message.Message):
         numbers: _abc.Iterable[_builtins.int] | None = ...,
         counters: _abc.Iterable[_builtins.int] | None = ...,
         unchanged: _abc.Iterable[_builtins.int] | None = ...,
+        shows_damage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "term", b"term", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "term", b"term", "unchanged", b"unchanged"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -202,7 +202,7 @@ def _give_up(txn: WriteTxn, version: int, times: _Times, item: Item, reason: str
             txn,
             Context(version, times[1], item.session, volumes.CLUSTER, item.seq, UsageAccounting(txn, times[0]), *times),
             item.op,
-        )
+        )._replace(damaged=True)
     text = f"the operation failed on damaged metadata ({reason}); repair it with `keelfs fsck --repair`"
     return Result(errno.EIO, text, damaged=True)
 

@@ -28,7 +28,7 @@ class Result(NamedTuple):
     survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
     mirrored  for a mirrored record: the results of its items
-    damaged   the operation was refused because of damage, which may be on this node only; not stored either
+    damaged   the operation was refused or cut short because of damage, which may be on this node only; not stored either
     files, parents   create_files: all new files, and their directories after the operation; not stored
     again     the operation was applied before, and this is its stored result
     """

@@ -5,7 +5,7 @@ Rules
  - The newest timeline is continued only by its own Raft cluster, at the address where it was written, and only if the
    changelog here continues it. Otherwise a new timeline begins.
  - An entry that has met damage, or repairs it, ends the timeline. The base may be older than the damage, and a replay of that
-   entry would then give another result.
+   entry would then give another result. Its record says so, and never gets into that timeline. So the next leader finds it.
  - A cluster that finds a newer timeline than its own has been replaced, and writes nothing more.
  - Deleted data is kept until the archive has the deletion (`needed_ns`). So the latest state in the store is always complete.
  - Only threads wait for the store. No request of a client does.
@@ -241,6 +241,8 @@ class Archiver:
         while timeline.end.index < wanted:
             segment, end, size = changelog_pb2.ArchivedSegment(), timeline.end, 0
             while size < OBJECT_BYTES and end.index < wanted and (piece := await changelog.read(*end)) is not None:
+                if timeline.base.at < self._damaged:
+                    return
                 segment.batches.add(records=piece.records, deflated=piece.deflated, size=piece.size, last=piece.last.index)
                 end, size = piece.last, size + len(piece.records)
             if not segment.batches:
@@ -276,7 +278,7 @@ class Archiver:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await _compare(changelog, end.point)
             is_usable = end.is_complete and end.base.timeline == newest and end.base.at >= self._damaged
-            if history is _History.HAS_IT and is_own and is_usable:
+            if history is _History.HAS_IT and is_own and is_usable and await _can_replay(changelog, end.point):
                 self._own_timeline = archive.id, newest
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
             if _lacks_changes(history, has_written_them=is_own):
@@ -422,6 +424,19 @@ async def _compare(changelog: Changelog, point: Point) -> _History:
     except (Trimmed, Damaged):
         return _History.TOO_OLD
     return _History.HAS_IT if is_continued or point.digest == last.digest else _History.LACKS_IT
+
+
+async def _can_replay(changelog: Changelog, point: Point) -> bool:
+    """Whether all records behind this point can be read, and none shows damage."""
+    last = changelog.last.index
+    try:
+        while point.index < last and (piece := await changelog.read(*point)) is not None:
+            if any(one.shows_damage for one in (await asyncio.to_thread(piece.decode)).records):
+                return False
+            point = piece.last
+    except (Trimmed, Damaged):
+        return False
+    return True
 
 
 def _lacks_changes(history: _History, *, has_written_them: bool) -> bool:

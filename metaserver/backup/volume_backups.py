@@ -116,7 +116,6 @@ class VolumeBackups:
         return dict.fromkeys(changes, self._on_volumes) | {
             ops.SetBackups: self._on_settings,
             ops.CreateSnapshot: self._on_snapshot,
-            ops.Repair: lambda _item, _: self._archiver.on_damage(self._txn.index_applied),
         }
 
     def _on_volumes(self, _item: Item, _: Result) -> None:

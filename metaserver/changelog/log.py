@@ -65,6 +65,7 @@ class Fresh(NamedTuple):
     unchanged: list[int]
     facts: list[changelog_pb2.HistoryFact]
     counters: tuple[int, ...]
+    shows_damage: bool
 
 
 class RecordBatch(NamedTuple):
@@ -130,9 +131,11 @@ class Changelog:
         digest: bytes,
         counters: tuple[int, ...] = (),
         versions_ahead: int = 0,
+        *,
+        shows_damage: bool = False,
     ) -> None:
         """Add the record of an applied entry. `digest` covers all changes up to it. `counters`: as in a MirrorRecord.
-        `versions_ahead`: as in succession.py.
+        `versions_ahead`: as in succession.py. `shows_damage`: as in replica/damage.py.
 
         Costs about 0.2 us per item and 2 us per entry. Tuple fields are read by number, which halves the time.
         """
@@ -165,6 +168,7 @@ class Changelog:
                 unchanged,
                 self.history.learn(index, items, results),
                 counters,
+                shows_damage,
             )
         )
         self._last = Point(index, digest)
@@ -330,6 +334,8 @@ def _encode(run: Sequence[Fresh]) -> bytes:
             record.unchanged.extend(one.unchanged)
         if one.counters:
             record.counters.extend(one.counters)
+        if one.shows_damage:
+            record.shows_damage = True
     return records.SerializeToString()
 
 

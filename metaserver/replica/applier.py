@@ -34,6 +34,7 @@ from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.errors import MetaserverError
 from keelfs.metaserver.replica import log_format
+from keelfs.metaserver.replica.damage import KnownDamage
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.stepwise import Application, Steps
 from keelfs.metaserver.store import marks, state_copy, state_stream
@@ -128,6 +129,7 @@ class Applier:
         self._on_applied = on_applied
         self.last_wall_ns = 0  # the time of day of the last entry that this process has applied
         self._waived = waived
+        self._damage = KnownDamage()
         self._changelog = changelog
         self._overloaded = overloaded
         self._store = store
@@ -163,6 +165,7 @@ class Applier:
             work = Application(store, self._apply, entry)
         entry = work.entry
         counters = volumes.counters(store) if entry.switched and changelog is not None else ()
+        has_failed = False
         try:
             if not self._advance(work):
                 self._unfinished = work
@@ -173,15 +176,20 @@ class Applier:
         except WouldBlock:
             return self._prefetch(work)
         except DETERMINISTIC:
-            results = self._contain(entry)
+            results, has_failed = self._contain(entry), True
+        is_new = self._damage.learn(entry, results, has_failed=has_failed)
         if self.observers is not None:
             self.observers.on_written(entry, store.writes)
         store.mark_applied(index)
         self.last_wall_ns = entry.wall_ns
         if changelog is not None:
             now_ns, ahead = machine.last_time(store), succession.versions_ahead(store)
-            changelog.append(index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead)
+            changelog.append(
+                index, term, now_ns, payload, entry.items, results, store.digest, counters, ahead, shows_damage=is_new
+            )
         if self.observers is not None:
+            if is_new:
+                self.observers.on_damage(index)
             self.observers.notify(entry.items, results)
             work.add_rest()
             if work.costs:
@@ -209,8 +217,6 @@ class Applier:
         text = "an operation failed on damaged metadata"
         _log.error(text, index=entry.index, volume=entry.volume, traceback=traceback.format_exc())
         self._store.take_back()
-        if self.observers is not None:
-            self.observers.on_damage(entry.index)
         try:
             return machine.contain(self._store, entry, unowned=entry.index in self._waived)
         except DETERMINISTIC as error:

@@ -40,7 +40,7 @@ class Observers:
         on_damage: Callable[[int], None] = lambda index: None,
     ) -> None:
         """`on_costly` gets an entry's items, and the CPU seconds of the costly ones by position. `on_written` gets an entry
-        and its writes (core/chain.py), before the handlers run. `on_damage` gets the index of an entry that has failed."""
+        and its writes (core/chain.py), before the handlers run. `on_damage` gets the index of an entry that shows damage."""
         self.on_damage = on_damage
         self.on_written = on_written
         self.on_costly = on_costly

@@ -7,12 +7,14 @@ import errno
 import json
 import shutil
 import threading
+from contextlib import closing
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from keelfs.admin.backup.rehearsal import Rehearsed, rehearse
+from keelfs.admin.fsck.source import StoppedNode
 from keelfs.admin.node import node_directory
 from keelfs.admin.node.node_settings import complete
 from keelfs.admin.volume import relocation
@@ -342,23 +344,129 @@ async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Buc
         assert "gives another result than in the cluster" in (await rehearsed(bucket, site)).errors[0]
 
 
+async def rot(site: Harness, key: bytes) -> ops.Repair:
+    """Damage a value as a disk does, without a trace in the chain digest. Returns the repair."""
+    store = site.server.store
+    sound = store.get(key)
+    store.put(key, b"rot")
+    cast(list[bytes], store.writes).clear()
+    await site.peer()  # logs an entry; otherwise the rollback of a failed one would undo the damage too
+    return ops.Repair((KeyChange(key, digest(b"rot"), sound),))
+
+
+async def fail_on(peer: Peer, ino: int) -> None:
+    assert (await peer.change(setattr=pb.SetAttr(ino=ino, valid=ops.SetAttrValid.MODE))).errno == errno.EIO
+
+
 @pytest.mark.parametrize("met_by", ["an operation", "a repair"])
 async def test_damage_that_the_base_lacks_does_not_end_the_restorable_changes(
     bucket: Bucket, tmp_path: Path, met_by: str
 ) -> None:
     async with bucket.served(tmp_path / "data") as site:
-        store, peer = site.server.store, await site.peer()
-        key = keys.inode(ino := ino_of(await peer.create(b"file")))
+        ino = ino_of(await (peer := await site.peer()).create(b"file"))
         await flush(site)
-        sound = store.get(key)
-        store.put(key, b"rot")
+        repair = await rot(site, keys.inode(ino))
         if met_by == "a repair":
-            repair = ops.Repair((KeyChange(key, digest(b"rot"), sound),))
             assert not (await site.server.leader_state.writes.call(repair)).errno
         else:
-            await peer.create(b"other")  # otherwise the rollback of the failed entry would undo the damage too
-            assert (await peer.change(setattr=pb.SetAttr(ino=ino, valid=ops.SetAttrValid.MODE))).errno == errno.EIO
+            await fail_on(peer, ino)
         await bucket.has_all(site)
+
+
+@pytest.mark.parametrize("met_by", ["a lock", "the end of a session"])
+async def test_only_further_damage_in_quarantine_begins_another_timeline(bucket: Bucket, tmp_path: Path, met_by: str) -> None:
+    async with bucket.served(tmp_path / "data") as site:
+        ino = ino_of(await (peer := await site.peer()).create(b"file"))
+        lock = pb.SetLock(ino=ino_of(await peer.create(b"locked")), kind=ops.LOCK_FLOCK, owner=1, type=1)
+        assert not (await peer.change(set_lock=lock)).errno
+        await rot(site, keys.inode(ino))
+        await fail_on(peer, ino)
+        assert (await peer.create(b"refused")).errno == errno.EROFS
+        await flush(site)
+        assert (await peer.create(b"refused")).errno == errno.EROFS
+        await flush(site)
+        assert len(bucket.archive.timelines(1)) == 2
+        await rot(site, keys.locks(lock.ino, ops.LOCK_FLOCK))
+        if met_by == "a lock":
+            for _ in range(3):  # only the first failure is new
+                assert (await peer.change(set_lock=lock)).errno == errno.EIO
+                await flush(site)
+        else:
+            await peer.send(pb.ClientFrame(detach=True))
+            await peer.ending()
+        await bucket.has_all(site)
+        assert len(bucket.archive.timelines(1)) == 3
+
+
+@pytest.mark.parametrize("met_by", ["an operation", "an offline repair"])
+async def test_damage_ends_the_timeline_also_after_a_restart(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, met_by: str
+) -> None:
+    def repair_offline() -> None:
+        with closing(StoppedNode(tmp_path / "data")) as node:
+            node.execute(repair)
+
+    outage = Outage(monkeypatch)
+    async with bucket.served(tmp_path / "data") as site:
+        ino = ino_of(await (peer := await site.peer()).create(b"file"))
+        await flush(site)
+        repair = await rot(site, keys.inode(ino))
+        if met_by == "an operation":
+            outage.part = "/timelines/"
+            await fail_on(peer, ino)
+    if met_by == "an offline repair":
+        await asyncio.to_thread(repair_offline)
+    outage.part = None
+    for _ in range(2):
+        async with bucket.served(tmp_path / "data") as site:
+            await bucket.has_all(site)
+    assert len(bucket.archive.timelines(1)) == 2
+
+
+async def test_damage_ends_the_timeline_also_after_a_failover(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outage = Outage(monkeypatch)
+    async with cluster(tmp_path, ("n1", "n2"), volume=False) as nodes:
+        await bucket.set_up(nodes["n1"])
+        ino = ino_of(await (peer := await nodes["n1"].peer()).create(b"file"))
+        await flush(nodes["n1"])
+        outage.part = "/timelines/"
+        stores = [nodes[name].server.store for name in ("n1", "n2")]
+        await until(lambda: stores[0].index_applied == stores[1].index_applied)
+        stores[1].put(keys.inode(ino), b"rot")
+        cast(list[bytes], stores[1].writes).clear()
+        await rot(nodes["n1"], keys.inode(ino))
+        await fail_on(peer, ino)
+        nodes.log.lead("n2")
+        await until(lambda: nodes.leader_state("n2") and not nodes.leader_state("n1"))
+        outage.part = None
+        await until(lambda: nodes.leader_state("n2").archiver.timeline)
+        await bucket.has_all(nodes["n2"])
+
+
+async def test_an_upload_in_progress_stops_before_the_damage(
+    bucket: Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the next leader would find nothing wrong behind the end of the timeline, and continue it."""
+    outage, read, reading, failed = Outage(monkeypatch), Changelog.read, asyncio.Event(), asyncio.Event()
+
+    async def slow(changelog: Changelog, *point: Any) -> Any:
+        reading.set()
+        await failed.wait()
+        return await read(changelog, *point)
+
+    async with bucket.served(tmp_path / "data") as site:
+        ino = ino_of(await (peer := await site.peer()).create(b"file"))
+        await flush(site)
+        outage.part = "/timelines/"
+        monkeypatch.setattr(Changelog, "read", slow)
+        await rot(site, keys.inode(ino))
+        await reading.wait()
+        await fail_on(peer, ino)
+        failed.set()
+        await outage.lasts(1)
+        await bucket.state()
 
 
 async def test_a_single_server_is_restored_from_a_moved_bucket_after_an_interruption(
