@@ -339,9 +339,14 @@ async def test_a_forced_promotion_breaks_no_listed_backup_and_the_source_stops_w
 async def test_a_rehearsal_notices_a_state_that_differs_from_the_log(bucket: Bucket, tmp_path: Path) -> None:
     async with bucket.served(tmp_path / "data") as site:
         await bucket.write(peer := await site.peer(), 1)
+        sound = await back_up(site)
         site.server.store.put(b"\xfe rot", b"x")
         await bucket.write(peer, 2)
-        assert "gives another result than in the cluster" in (await rehearsed(bucket, site)).errors[0]
+        lost = await back_up(site)
+        latest, earlier = (await rehearsed(bucket, site)).errors
+        assert "gives another result than in the cluster" in latest
+        assert lost in earlier
+        assert sound not in earlier
 
 
 async def rot(site: Harness, key: bytes) -> ops.Repair:

@@ -30,7 +30,7 @@ from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.entry import Repair
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.backup import retention
-from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, chain
+from keelfs.metaserver.backup.archive import Archive, ArchiveDamaged, Base, chain
 from keelfs.metaserver.store import marks
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.objects import policies
@@ -63,6 +63,7 @@ class Rehearsed:
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
     """`live`: the client of that group, if the cluster runs. Raises ClientError and ObjectStoreError if there is no result."""
     found, target = Rehearsed(group), RecoveryTarget(group)
+    reach: dict[Base, int] = {}
     if live is not None:
         live.flush_backups()
     with (
@@ -74,7 +75,11 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
             comparison = _Comparison(replay.store, _marks(live) if live is not None else [])
             replay.install(bases[:1])
             comparison.look()
-            replay.advance(comparison.look)
+            try:
+                replay.advance(comparison.look)
+            except ArchiveDamaged:
+                reach[bases[0]] = replay.intact_at
+                raise
         except ArchiveDamaged as damage:
             found.errors, found.is_damaged = [str(damage)], True
         else:
@@ -88,7 +93,7 @@ def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: P
                 found.errors += further.losses()
     if live is None and group == FIRST and (why := why_outdated(archive)):
         found.warnings.append(why)
-    _check_earlier(archive, found)
+    _check_earlier(archive, reach, found)
     return found
 
 
@@ -172,14 +177,15 @@ def _summary(findings: Findings) -> str:
     return f"{findings.counts.total()} errors in the restored state, such as: {example}; `keelfs fsck` lists them all"
 
 
-def _check_earlier(archive: Archive, found: Rehearsed) -> None:
+def _check_earlier(archive: Archive, reach: dict[Base, int], found: Rehearsed) -> None:
+    """Report the backups to which no base and log lead. `reach`: the last intact index of a base whose replay has failed."""
     listed = [one for one in archive.volumes()[1] if one.group == found.group]
     bases, segments = archive.bases(found.group), archive.segments(found.group)
     ends = {one: chain(one.at, [it for it in segments if it.timeline == one.timeline])[-1:] for one in bases}
     broken = []
     for one in listed:
         base = retention.base_for(bases, one)
-        if base is None or max([base.at, *[last.last for last in ends[base]]]) < one.at:
+        if base is None or reach.get(base, max([base.at, *[last.last for last in ends[base]]])) < one.at:
             broken.append(one)
     found.earlier_backups = len(listed)
     if broken := [one for one in broken if one in archive.volumes(one.uuid)[1]]:  # the others have expired meanwhile

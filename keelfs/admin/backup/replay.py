@@ -119,7 +119,8 @@ def _created_ns(archive: Archive, base: Base) -> float:
 
 class ArchiveReplay:
     """A Raft group's state in `directory`/state. `wall_ns`: the time of day of its last change, or else that of its base.
-    `about`: the base. Methods raise ClientError and ObjectStoreError. Must be closed."""
+    `about`: the base. `intact_at`: the last index that is as in the cluster. Methods raise ClientError and ObjectStoreError.
+    Must be closed."""
 
     def __init__(self, archive: Archive, target: RecoveryTarget, directory: Path, progress: Progress) -> None:
         self._archive = archive
@@ -128,7 +129,7 @@ class ArchiveReplay:
         self._progress = progress
         self._base = Base(target.group, "", 0, "")
         self.about = changelog_pb2.ArchivedBase()
-        self.wall_ns = 0
+        self.wall_ns = self.intact_at = 0
         self._digest = b""  # what the cluster had after the last record
         with explained(directory):
             shutil.rmtree(directory / STATE_NAME, ignore_errors=True)
@@ -171,6 +172,7 @@ class ArchiveReplay:
 
             asyncio.run(self._applier.install(base.at, about.digest, chunks()))
         self._base, self.about, self.wall_ns, self._digest = base, about, about.created_ns, about.digest
+        self.intact_at = base.at
 
     def advance(self, on_record: Callable[[], None] = lambda: None) -> None:
         """Apply the log that the store has now, up to the target. `on_record` is called after each record."""
@@ -246,7 +248,7 @@ class ArchiveReplay:
                 if store.digest != record.digest:
                     why = "which had another release, or damaged metadata"
                     raise ArchiveDamaged(f"record {record.index} gives another result than in the cluster, {why}")
-                self.wall_ns = entry.wall_ns or self.wall_ns
+                self.wall_ns, self.intact_at = entry.wall_ns or self.wall_ns, record.index
                 on_record()
                 if store.hot_keys > _KEYS:
                     store.checkpoint()
