@@ -177,7 +177,7 @@ class Applier:
             return self._prefetch(work)
         except DETERMINISTIC:
             results, has_failed = self._contain(entry), True
-        is_new = self._damage.learn(entry, results, has_failed=has_failed)
+        is_new = changelog is not None and self._damage.learn(entry, results, has_failed=has_failed)
         if self.observers is not None:
             self.observers.on_written(entry, store.writes)
         store.mark_applied(index)
