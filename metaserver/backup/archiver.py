@@ -73,8 +73,8 @@ class _Outdated(MetaserverError):
 
 class _End(NamedTuple):
     """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_complete`: False if
-    something behind this point cannot be read, or if the base was written to another address, so that this may be a partial
-    copy."""
+    something behind this point cannot be read; if the base was written to another address, so that this may be a partial
+    copy; or if the cluster had left this store."""
 
     base: Base
     about: changelog_pb2.ArchivedBase
@@ -485,7 +485,7 @@ def _find_end(archive: Archive, group: int) -> _End | None:
 
 def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
     about = archive.describe_base(base)
-    is_complete = is_newest and about.store == archive.store.url
+    is_complete = is_newest and about.store == archive.store.url and not archive.ending()
     listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
     segments = chain(base.at, listed)
     size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])

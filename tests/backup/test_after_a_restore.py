@@ -118,6 +118,9 @@ async def test_an_incomplete_copy_of_the_archive_gets_a_base_and_the_original_is
         assert not (await ask(site, lambda client: client.status())).backup.rehearsed_s
         await until(lambda: copy.archive.bases()[-1] not in before, "a new base")
         await copy.has_all(site)
+        await ask(site, lambda client: client.set_backups(f"file://{tmp_path}/alias", KEY))
+        await bucket.has_all(site)
+        assert not bucket.archive.ending(), "a restore would refuse the backups to which the cluster has returned"
 
 
 async def test_a_later_leader_trusts_no_base_that_was_written_to_another_address(

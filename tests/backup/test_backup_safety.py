@@ -356,7 +356,7 @@ async def test_the_log_is_archived_while_the_first_base_is_uploaded_and_no_state
         status = await ask(site, lambda client: client.status())
         group = protection.of_status(status)
         assert group is not None
-        assert [one.server_loss_text for one in protection.of_volumes(group)] == ["perhaps everything"]
+        assert [one.server_loss_text for one in protection.of_volumes(group, ())] == ["perhaps everything"]
         assert (status.backup.has_state, bucket.archive.bases(), await deletable(peer)) == (False, [], [])
         slow.end()
         await bucket.has_all(site)
