@@ -182,7 +182,8 @@ def test_a_cluster_grows_is_upgraded_and_renews_its_certificates(own_kubernetes:
 @pytest.mark.soak
 def test_a_new_install_on_the_store_of_a_lost_cluster_waits_and_then_restores_it(own_kubernetes: Kubernetes) -> None:
     release, work = Release(own_kubernetes), own_kubernetes.new_namespace()
-    own, given = release.namespace, {"backup": {"store": STORE.replace("keelfs?", "safe?")}, "meta": {"groups": 2}}
+    meta = {"groups": 2, "resources": {"requests": {"cpu": "100m"}}}  # all three disks may end up on one node
+    own, given = release.namespace, {"backup": {"store": STORE.replace("keelfs?", "safe?")}, "meta": meta}
 
     def run(pod: str, script: str) -> None:
         work.pod(pod, "data", script=script)
