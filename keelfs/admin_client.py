@@ -621,6 +621,7 @@ class AdminClient:
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
         until_s = time.monotonic() + self.election_s
+        may_be_stale = bool(self._channels)  # as in `_call_leader`
         while True:
             failures = []
             for node in self.addresses:
@@ -628,7 +629,9 @@ class AdminClient:
                     return self._at(node, method, request, timeout_s, reads=True)
                 except _NotHere as refused:
                     failures.append(refused)
-            _wait_for_leader(failures, until_s)
+            if not may_be_stale or not any(_BROKE in str(one) for one in failures):
+                _wait_for_leader(failures, until_s)
+            may_be_stale = False
 
     def _first_reachable(self) -> str:
         failure: _NotHere | None = None

@@ -84,6 +84,9 @@ class Node(admin_pb2_grpc.AdminServicer):
 
     def Status(self, request: Any, context: Any) -> admin_pb2.StatusReply:
         self.calls += 1
+        if breaks := self.breaks:
+            self.breaks = None
+            context.abort(*breaks)
         if self.calls <= self.starting_for:
             context.set_trailing_metadata((("keelfs-reason", "starting"), ("keelfs-errno", "11")))
             context.abort(grpc.StatusCode.UNAVAILABLE, "the server is still reading its log; try again")
@@ -203,6 +206,8 @@ def test_a_read_on_the_connection_to_a_node_that_has_restarted_is_repeated() -> 
         assert create(using) == "v"
         node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
         assert (using.volumes(), node.calls) == ([], 3)
+        node.breaks = (grpc.StatusCode.UNAVAILABLE, "Stream removed (Socket closed)")
+        assert (using.status().name, node.calls) == ("a", 5), "a call that any node answers, too"
 
 
 def test_a_call_goes_where_the_leader_is_said_to_be() -> None:
