@@ -267,7 +267,7 @@ def test_a_session_is_closed_even_if_its_locks_are_damaged() -> None:
     for key, _ in list(world.txn.scan(keys.LOCKS)):
         world.txn.put(key, b"damaged")
     entry = e.Entry(world.index + 1, world.now_ns, (Item(0, 0, 0, e.CloseSession(world.session, True)),), world.volume)
-    assert machine.contain(world.txn, entry) == [Result(count=1)]
+    assert machine.contain(world.txn, entry) == [Result(count=1, damaged=True)]
     assert reads.session(world.txn, world.session) is None
 
 
