@@ -294,6 +294,8 @@ class SideBySide(RuleBasedStateMachine):
                 size = os.fstat(fd).st_size
                 if not 0 < size <= 1 << 20:
                     return "not mapped"
+                if os.fstat(fd).st_mode & (stat.S_ISUID | stat.S_ISGID):
+                    return "not mapped"  # KeelFS clears these bits on purpose, because it cannot tell who has written a page
                 with mmap.mmap(fd, size) as mapped:
                     mapped[size // 2] = byte
                     mapped.flush()
