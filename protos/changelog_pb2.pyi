@@ -44,6 +44,8 @@ class Record(_message.Message):
     COUNTERS_FIELD_NUMBER: _builtins.int
     UNCHANGED_FIELD_NUMBER: _builtins.int
     SHOWS_DAMAGE_FIELD_NUMBER: _builtins.int
+    STEP_NUMBERS_FIELD_NUMBER: _builtins.int
+    UNCHANGED_STEPS_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     previous: _builtins.int
     """0 = there was none"""
@@ -72,6 +74,12 @@ class Record(_message.Message):
     def unchanged(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """items that had taken effect before (sent again, or already so) and changed nothing now"""
 
+    @_builtins.property
+    def step_numbers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As `numbers` and `unchanged`, for the steps of all runs that are done and not unchanged, one run after the other:"""
+
+    @_builtins.property
+    def unchanged_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -86,10 +94,12 @@ class Record(_message.Message):
         counters: _abc.Iterable[_builtins.int] | None = ...,
         unchanged: _abc.Iterable[_builtins.int] | None = ...,
         shows_damage: _builtins.bool = ...,
+        step_numbers: _abc.Iterable[_builtins.int] | None = ...,
+        unchanged_steps: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "term", b"term", "unchanged", b"unchanged"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "digest", b"digest", "errnos", b"errnos", "index", b"index", "now_ns", b"now_ns", "numbers", b"numbers", "payload", b"payload", "previous", b"previous", "shows_damage", b"shows_damage", "step_numbers", b"step_numbers", "term", b"term", "unchanged", b"unchanged", "unchanged_steps", b"unchanged_steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -680,7 +680,8 @@ class Request(_message.Message):
     DELETE_SNAPSHOT_FIELD_NUMBER: _builtins.int
     HOLD_SNAPSHOT_FIELD_NUMBER: _builtins.int
     SCHEDULE_SNAPSHOTS_FIELD_NUMBER: _builtins.int
-    CREATE_FILES_FIELD_NUMBER: _builtins.int
+    CREATE_FILE_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     seq: _builtins.int
     at_ns: _builtins.int
@@ -822,7 +823,9 @@ class Request(_message.Message):
     @_builtins.property
     def schedule_snapshots(self) -> Global___ScheduleSnapshots: ...
     @_builtins.property
-    def create_files(self) -> Global___CreateFiles: ...
+    def create_file(self) -> Global___CreateFile: ...
+    @_builtins.property
+    def run(self) -> Global___Run: ...
     def __init__(
         self,
         *,
@@ -893,13 +896,14 @@ class Request(_message.Message):
         delete_snapshot: Global___DeleteSnapshot | None = ...,
         hold_snapshot: Global___HoldSnapshot | None = ...,
         schedule_snapshots: Global___ScheduleSnapshots | None = ...,
-        create_files: Global___CreateFiles | None = ...,
+        create_file: Global___CreateFile | None = ...,
+        run: Global___Run | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "allocate_ids", b"allocate_ids", "await_acknowledged", b"await_acknowledged", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "join_group", b"join_group", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_files", b"create_files", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "acquire_lease", b"acquire_lease", "after", b"after", "allocate_ids", b"allocate_ids", "at_ns", b"at_ns", "await_acknowledged", b"await_acknowledged", "before", b"before", "cancel_lock", b"cancel_lock", "check_copy", b"check_copy", "clone", b"clone", "clone_progress", b"clone_progress", "commit_slices", b"commit_slices", "compact_chunk", b"compact_chunk", "confirm", b"confirm", "copy_range", b"copy_range", "create", b"create", "create_file", b"create_file", "create_snapshot", b"create_snapshot", "delete_snapshot", b"delete_snapshot", "fallocate", b"fallocate", "file_urls", b"file_urls", "finish_deletes", b"finish_deletes", "found", b"found", "get_lock", b"get_lock", "getattr", b"getattr", "getxattr", b"getxattr", "hold_snapshot", b"hold_snapshot", "id", b"id", "join_group", b"join_group", "late", b"late", "link", b"link", "list_changed", b"list_changed", "list_removed", b"list_removed", "list_snapshots", b"list_snapshots", "listxattr", b"listxattr", "lock_wait", b"lock_wait", "lookup", b"lookup", "mkdir", b"mkdir", "mknod", b"mknod", "note_reads", b"note_reads", "op", b"op", "open", b"open", "probe_store", b"probe_store", "read_block", b"read_block", "read_digests", b"read_digests", "read_slices", b"read_slices", "readdir", b"readdir", "readlink", b"readlink", "removexattr", b"removexattr", "rename", b"rename", "repack", b"repack", "report_owner", b"report_owner", "reserve_quota", b"reserve_quota", "resolve", b"resolve", "return_quota", b"return_quota", "rmdir", b"rmdir", "run", b"run", "schedule_snapshots", b"schedule_snapshots", "seen", b"seen", "seq", b"seq", "set_flags", b"set_flags", "set_lock", b"set_lock", "setattr", b"setattr", "setxattr", b"setxattr", "slice_urls", b"slice_urls", "statfs", b"statfs", "symlink", b"symlink", "take_deletes", b"take_deletes", "tmpfile", b"tmpfile", "unlink", b"unlink"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "take_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_files"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["lookup", "getattr", "readlink", "readdir", "open", "read_slices", "getxattr", "listxattr", "statfs", "take_deletes", "access", "resolve", "get_lock", "lock_wait", "reserve_quota", "return_quota", "confirm", "acquire_lease", "await_acknowledged", "clone_progress", "probe_store", "slice_urls", "file_urls", "read_block", "check_copy", "join_group", "report_owner", "read_digests", "list_removed", "list_snapshots", "list_changed", "create", "mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename", "setattr", "commit_slices", "setxattr", "removexattr", "allocate_ids", "finish_deletes", "set_lock", "cancel_lock", "fallocate", "copy_range", "tmpfile", "set_flags", "note_reads", "clone", "compact_chunk", "repack", "create_snapshot", "delete_snapshot", "hold_snapshot", "schedule_snapshots", "create_file", "run"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -2115,57 +2119,19 @@ class CommitSlices(_message.Message):
 Global___CommitSlices: _TypeAlias = CommitSlices  # noqa: Y015
 
 @_typing.final
-class CreateFiles(_message.Message):
-    """Finished files of a journal, all or none -> attr of the last. Each is as a Create (exclusive), a CommitSlices, then chown, chmod
-    and utimens by `cred`. The session does not hold it open. At most 256 files, and 1 MiB of inline data.
+class CreateFile(_message.Message):
+    """As a Create (exclusive), a CommitSlices, then chown, chmod and utimens. The session does not hold the file open.
+    -> attr, parent_attr
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    FILES_FIELD_NUMBER: _builtins.int
-    CRED_FIELD_NUMBER: _builtins.int
-    SPILLS_FIELD_NUMBER: _builtins.int
-    KILL_PRIV_FIELD_NUMBER: _builtins.int
-    POOL_FIELD_NUMBER: _builtins.int
-    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
-    spills: _builtins.bool
-    kill_priv: _builtins.bool
-    """the flags of each commit"""
-    pool: _builtins.int
-    reserved_bytes: _builtins.int
-    """as in CommitSlices, for all files together"""
-    @_builtins.property
-    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewFile]: ...
-    @_builtins.property
-    def cred(self) -> Global___Cred: ...
-    def __init__(
-        self,
-        *,
-        files: _abc.Iterable[Global___NewFile] | None = ...,
-        cred: Global___Cred | None = ...,
-        spills: _builtins.bool = ...,
-        kill_priv: _builtins.bool = ...,
-        pool: _builtins.int = ...,
-        reserved_bytes: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cred", b"cred", "files", b"files", "kill_priv", b"kill_priv", "pool", b"pool", "reserved_bytes", b"reserved_bytes", "spills", b"spills"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CreateFiles: _TypeAlias = CreateFiles  # noqa: Y015
-
-@_typing.final
-class NewFile(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
     PARENT_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
-    INO_FIELD_NUMBER: _builtins.int
     MODE_FIELD_NUMBER: _builtins.int
     UMASK_FIELD_NUMBER: _builtins.int
-    AT_NS_FIELD_NUMBER: _builtins.int
+    CRED_FIELD_NUMBER: _builtins.int
+    INO_FIELD_NUMBER: _builtins.int
     ATIME_NS_FIELD_NUMBER: _builtins.int
     MTIME_NS_FIELD_NUMBER: _builtins.int
     CTIME_NS_FIELD_NUMBER: _builtins.int
@@ -2173,21 +2139,25 @@ class NewFile(_message.Message):
     UID_FIELD_NUMBER: _builtins.int
     GID_FIELD_NUMBER: _builtins.int
     CHMOD_FIELD_NUMBER: _builtins.int
+    SPILLS_FIELD_NUMBER: _builtins.int
+    KILL_PRIV_FIELD_NUMBER: _builtins.int
     parent: _builtins.int
     name: _builtins.bytes
-    ino: _builtins.int
     mode: _builtins.int
     umask: _builtins.int
-    """ino: allocated, not 0"""
-    at_ns: _builtins.int
-    """of the create: btime, and the parent's mtime and ctime"""
+    ino: _builtins.int
     atime_ns: _builtins.int
     mtime_ns: _builtins.int
     ctime_ns: _builtins.int
-    """the final ones. at_ns and ctime_ns count as Request.at_ns does"""
+    """the final ones. ctime_ns counts as Request.at_ns does"""
     uid: _builtins.int
     gid: _builtins.int
     chmod: _builtins.int
+    spills: _builtins.bool
+    kill_priv: _builtins.bool
+    """as in CommitSlices"""
+    @_builtins.property
+    def cred(self) -> Global___Cred: ...
     @_builtins.property
     def data(self) -> Global___NewSlice:
         """the whole contents (chunk 0, pos 0), inline or in an object; absent = empty"""
@@ -2197,10 +2167,10 @@ class NewFile(_message.Message):
         *,
         parent: _builtins.int = ...,
         name: _builtins.bytes = ...,
-        ino: _builtins.int = ...,
         mode: _builtins.int = ...,
         umask: _builtins.int = ...,
-        at_ns: _builtins.int = ...,
+        cred: Global___Cred | None = ...,
+        ino: _builtins.int = ...,
         atime_ns: _builtins.int = ...,
         mtime_ns: _builtins.int = ...,
         ctime_ns: _builtins.int = ...,
@@ -2208,10 +2178,12 @@ class NewFile(_message.Message):
         uid: _builtins.int | None = ...,
         gid: _builtins.int | None = ...,
         chmod: _builtins.int | None = ...,
+        spills: _builtins.bool = ...,
+        kill_priv: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "chmod", b"chmod", "data", b"data", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "chmod", b"chmod", "cred", b"cred", "data", b"data", "gid", b"gid", "uid", b"uid"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "at_ns", b"at_ns", "atime_ns", b"atime_ns", "chmod", b"chmod", "ctime_ns", b"ctime_ns", "data", b"data", "gid", b"gid", "ino", b"ino", "mode", b"mode", "mtime_ns", b"mtime_ns", "name", b"name", "parent", b"parent", "uid", b"uid", "umask", b"umask"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chmod", b"_chmod", "_gid", b"_gid", "_uid", b"_uid", "atime_ns", b"atime_ns", "chmod", b"chmod", "cred", b"cred", "ctime_ns", b"ctime_ns", "data", b"data", "gid", b"gid", "ino", b"ino", "kill_priv", b"kill_priv", "mode", b"mode", "mtime_ns", b"mtime_ns", "name", b"name", "parent", b"parent", "spills", b"spills", "uid", b"uid", "umask", b"umask"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__chmod: _TypeAlias = _typing.Literal["chmod"]  # noqa: Y015
     _WhichOneofArgType__chmod: _TypeAlias = _typing.Literal["_chmod", b"_chmod"]  # noqa: Y015
@@ -2226,7 +2198,40 @@ class NewFile(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__uid) -> _WhichOneofReturnType__uid | None: ...
 
-Global___NewFile: _TypeAlias = NewFile  # noqa: Y015
+Global___CreateFile: _TypeAlias = CreateFile  # noqa: Y015
+
+@_typing.final
+class Run(_message.Message):
+    """Up to 256 changes, all or none: CreateFile, MkDir, MkNod, SymLink, Unlink, RmDir, and Rename within one directory.
+    -> attr of the last step that has changed something
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
+    RESERVED_BYTES_FIELD_NUMBER: _builtins.int
+    pool: _builtins.int
+    reserved_bytes: _builtins.int
+    """as in CommitSlices, for all files together"""
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Request]:
+        """their id, seq, after and late are ignored"""
+
+    def __init__(
+        self,
+        *,
+        steps: _abc.Iterable[Global___Request] | None = ...,
+        pool: _builtins.int = ...,
+        reserved_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pool", b"pool", "reserved_bytes", b"reserved_bytes", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Run: _TypeAlias = Run  # noqa: Y015
 
 @_typing.final
 class SetXattr(_message.Message):

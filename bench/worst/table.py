@@ -10,6 +10,7 @@ import errno
 import itertools
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from bench.worst.client import CALLS, ino_of
@@ -21,7 +22,6 @@ from keelfs.core.access import grant as grants
 from keelfs.core.inode import acl
 from keelfs.core.lock import locks
 from keelfs.core.ops import compact_chunk, repair
-from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.ops.repair import digest
 from keelfs.core.ops.snapshot import DIRECTORY_MAX
 from keelfs.core.snapshots.catalog import slot_of
@@ -156,29 +156,35 @@ def _commit_slices(w: Inputs) -> Iterator[None]:
         w.largest("commit_slices", fields, wire.SLICES_MAX)
 
 
-def _create_files(w: Inputs) -> Iterator[None]:
-    def batch(parent: int, shapes: int) -> Callable[[int], Fields]:
-        def fields(count: int) -> Fields:
-            numbers = enumerate(zip(w.numbers(ops.INODE_IDS, count), w.numbers(ops.SLICE_IDS, count), strict=True))
-            same = {"parent": parent, "chmod": 0o640}
-            files = [
-                {
-                    **same,
-                    "name": long_name(f"f{ino}"),
-                    "ino": ino,
-                    "uid": at % shapes,
-                    "data": {"slice": one, "size": 2, "len": 1},
-                }
-                for at, (ino, one) in numbers
-            ]
-            return {"files": files, "cred": CRED}
+def _finished_files(w: Inputs, parent: int, count: int, owners: int) -> list[Fields]:
+    numbers = enumerate(zip(w.numbers(ops.INODE_IDS, count), w.numbers(ops.SLICE_IDS, count), strict=True))
+    same = {"parent": parent, "chmod": 0o640, "cred": CRED if count == 1 else {}}
+    return [
+        {**same, "name": long_name(f"f{ino}"), "ino": ino, "uid": at % owners, "data": {"slice": one, "size": 2, "len": 1}}
+        for at, (ino, one) in numbers
+    ]
 
-        return fields
 
-    makers = [batch(parent, shapes) for parent in (w.top, w.inheriting) for shapes in (1, FILES_MAX)]
+def _create_file(w: Inputs) -> Iterator[None]:
+    files = [_finished_files(w, parent, 1, 1)[0] for parent in (w.top, w.inheriting)]
     yield
-    for fields in makers:
-        w.largest("create_files", fields, FILES_MAX)
+    for file in files:
+        w.tenant.do("create_file", **file)
+
+
+def _run(w: Inputs) -> Iterator[None]:
+    def files(parent: int, owners: int, count: int) -> Fields:
+        return {"steps": [{"create_file": file} for file in _finished_files(w, parent, count, owners)]}
+
+    def directories(parent: int, count: int) -> Fields:
+        name = {"parent": parent, "name": long_name("passing")}
+        return {"steps": [{"mkdir": name}, {"rmdir": name}] * max(count // 2, 1)}
+
+    parents = (w.top, w.inheriting)
+    yield
+    for parent in parents:
+        for fields in (partial(files, parent, 1), partial(files, parent, ops.STEPS_MAX), partial(directories, parent)):
+            w.largest("run", fields, ops.STEPS_MAX)
 
 
 def _setattr(w: Inputs) -> Iterator[None]:
@@ -467,7 +473,8 @@ WORST: Final[dict[str, Row]] = {
     "list_removed": _once("list_removed"),
     **_rows("create_snapshot list_snapshots list_changed hold_snapshot delete_snapshot schedule_snapshots", _snapshots),
     "acquire_lease": _acquire_lease,
-    "create_files": _create_files,
+    "create_file": _create_file,
+    "run": _run,
     **_rows("commit_slices Recharge", _commit_slices),
     "setattr": _setattr,
     "fallocate": _fallocate,

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from keelfs.client.attr import Attr
 from keelfs.core.declaration import Successor
 from keelfs.core.operations import changes_with
 from keelfs.fuseclient.takeover import kinds
@@ -22,7 +21,7 @@ from keelfs.protos import meta_pb2 as pb
 
 #: Changes that a successor need not complete. It treats their seqs as answered.
 _DISPENSABLE: Final = changes_with(Successor.DROP)
-BATCH: Final = "create_files"
+BATCH: Final = "run"
 _SEQS: Final = 1024  # the session's record is written again after this many changes
 _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before the change was answered").SerializeToString()
 
@@ -40,7 +39,7 @@ class SavedSession(NamedTuple):
 @dataclass(slots=True, eq=False)
 class RecordedChange:
     """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`. A batch stands for its
-    `parts`, and `mark` is the order of the last one."""
+    `parts`, whose orders are `first` to `mark`."""
 
     request: pb.Request
     kind: str
@@ -53,6 +52,7 @@ class RecordedChange:
     seq: int = 0
     parts: Sequence[RecordedChange] = ()
     is_inherited: bool = False
+    first: int = 0
 
     @property
     def attr(self) -> bytes:
@@ -86,7 +86,7 @@ class RecordedChanges:
         """Call this after loading the writes and outcomes. A change that was recorded again with its seq may be there twice."""
         by_order: dict[int, RecordedChange] = {}
         for record in sorted(found, key=lambda one: (one.order, kinds.CHANGE_HEAD.unpack_from(one.head))):
-            seq, unique, mark = kinds.CHANGE_HEAD.unpack_from(record.head)
+            seq, unique, mark, first = kinds.CHANGE_HEAD.unpack_from(record.head)
             request = pb.Request.FromString(self._slots.data(record.slot))
             file = self._writes.inherited.get(request.commit_slices.ino)
             response = record.head[kinds.CHANGE_HEAD.size :]
@@ -94,6 +94,7 @@ class RecordedChanges:
                 self._drop(by_order[record.order])
             kind = request.WhichOneof("op") or ""
             by_order[record.order] = RecordedChange(request, kind, record.order, unique, response, file, mark, record.slot, seq)
+            by_order[record.order].first = first
         for change in by_order.values():
             change.is_inherited = True
             if change.seq:
@@ -105,9 +106,9 @@ class RecordedChanges:
             if change.response:
                 self._took_effect(change, change.response)
         for batch in [change for change in self.sent.values() if change.kind == BATCH]:
-            inodes = {file.ino for file in batch.request.create_files.files}
-            earlier = [one for one in self.unsent.values() if one.order <= batch.mark]
-            batch.parts = [self.unsent.pop(id(one.request)) for one in earlier if Attr(one.attr).ino in inodes]
+            batch.parts = [
+                self.unsent.pop(key) for key, one in [*self.unsent.items()] if batch.first <= one.order <= batch.mark
+            ]
 
     # --- the session
 
@@ -163,7 +164,7 @@ class RecordedChanges:
         if kind == BATCH:
             change = self._new(request, kind, 0)
             change.parts = [self.unsent.pop(id(one)) for one in self._joined]
-            change.mark, self._joined = change.parts[-1].order, []
+            change.first, change.mark, self._joined = change.parts[0].order, change.parts[-1].order, []
         elif request.at_ns:
             change = self.unsent.pop(id(request))
         elif kind in _DISPENSABLE:
@@ -200,7 +201,8 @@ class RecordedChanges:
 
     def _take_apart(self, batch: RecordedChange) -> None:
         """The parts were recorded before their pack was stored. They must refer to it now, because later commits join it."""
-        packed = {file.ino: file.data for file in batch.request.create_files.files if not file.data.data}
+        files = [step.create_file for step in batch.request.run.steps]
+        packed = {file.ino: file.data for file in files if file.HasField("data") and not file.data.data}
         for part in batch.parts:
             self.unsent[id(part.request)] = part
             commit = part.request.commit_slices
@@ -223,7 +225,7 @@ class RecordedChanges:
         return change
 
     def _record(self, change: RecordedChange) -> None:
-        head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark) + change.response
+        head = kinds.CHANGE_HEAD.pack(change.seq, change.unique, change.mark, change.first) + change.response
         kind = kinds.BATCH if change.kind == BATCH else kinds.CHANGE
         slot = self._slots.put(kind, change.order, head, change.request.SerializeToString())
         self._drop(change)

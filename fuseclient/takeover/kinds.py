@@ -18,7 +18,7 @@ LOCK: Final = 7
 WAIT: Final = 8
 LOSS: Final = 9  # no head: changes are lost, and no fsync has reported it
 ENCRYPTED_WRITE: Final = 10  # a WRITE with its wrapped key after the head; the record's order is the nonce
-BATCH: Final = 11  # a CHANGE that was sent in place of others, up to the order that is its mark. Their records stay
+BATCH: Final = 11  # a CHANGE that was sent in place of others, from its first order to its mark. Their records stay
 WAKING: Final = 12  # no head: the session has expired. A worker may have woken it, but has not had the answer
 CONDITION: Final = 13  # the session has expired, and a file's writes must not overwrite those of other mounts
 #: A release drops unknown records from this kind on. So a later one may add such kinds without a new format.
@@ -34,8 +34,9 @@ MOVE_NOTE: Final = b"jm"  # then an inode whose rename has failed at a junction;
 URL_NOTE: Final = b"ju"  # value: volume, "/" and directory of a mount whose URL leads through a junction
 
 SESSION_HEAD: Final = struct.Struct("<QQQQ")  # session, a bound on its seqs, volume, root; data: the secret
-#: seq (0: not sent yet), unique, the order of the last write that it commits; then the response under a lease. Data: Request
-CHANGE_HEAD: Final = struct.Struct("<QQQ")
+#: seq (0: not sent yet), unique, the order of the last write that it commits (its mark), the first order of a BATCH; then the
+#: response under a lease. Data: Request
+CHANGE_HEAD: Final = struct.Struct("<QQQQ")
 WRITE_HEAD: Final = struct.Struct("<QqQqQ??")  # inode, offset, unique, mtime, version, append, kill_priv; data: the bytes
 OUTCOME_HEAD: Final = struct.Struct("<Q")  # unique; then the name of the operation. Data: Response
 TRIES_HEAD: Final = struct.Struct("<QId")  # unique, its blame (driver.py), when it last came (monotonic seconds)

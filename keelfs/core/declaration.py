@@ -32,6 +32,7 @@ class Does(enum.Flag):
     COPY_TREE = enum.auto()  # of any size, with any owners
     SUM_UP = enum.auto()  # depend on directories that it does not name, so leaseholders send their journals first
     OPEN = enum.auto()  # its session holds the resulting file open
+    STEP = enum.auto()  # be a step of a Run. Its rules are a RunOfOne (tree/open_run.py)
     LOCK = enum.auto()  # take, release or await a file lock
     CHANGE_SESSIONS = enum.auto()  # open or close sessions, or bring them from another Raft group
 
@@ -76,12 +77,11 @@ class ByNumber(NamedTuple):
 
 class ByName(NamedTuple):
     """A field of a request that names a directory in which it uses a name. `existing`: the field with that name, if the request
-    may act on an inode that has it already. `each`: the list whose elements have these fields, if there are many names."""
+    may act on an inode that has it already."""
 
     field: str
     may: May
     existing: str = ""
-    each: str = ""
 
 
 class Leased(enum.Enum):

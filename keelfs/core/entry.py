@@ -124,8 +124,8 @@ class Create(Op):
     ino: int = 0  # 0 = take it from the counter; otherwise from a range allocated to the session
 
 
-@operation("mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
-    volume=None,
+@operation("mkdir", "ops.create.mkdir", Does.MAKE_INODE | Does.ADD_NAME | Does.STEP, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
         timed=True))  # fmt: skip
 class MkDir(Op):
@@ -137,8 +137,8 @@ class MkDir(Op):
     ino: int = 0
 
 
-@operation("mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0,
-    volume=None,
+@operation("mknod", "ops.create.mknod", Does.MAKE_INODE | Does.ADD_NAME | Does.STEP, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
         timed=True))  # fmt: skip
 class MkNod(Op):
@@ -154,8 +154,8 @@ class MkNod(Op):
     ino: int = 0
 
 
-@operation("symlink", "ops.create.symlink", Does.MAKE_INODE | Does.ADD_NAME, DiskUse.GROWS, Despite.NOTHING, visible=True,
-    since=0, volume=None,
+@operation("symlink", "ops.create.symlink", Does.MAKE_INODE | Does.ADD_NAME | Does.STEP, DiskUse.GROWS, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.APPEND_ONLY, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
         timed=True))  # fmt: skip
 class SymLink(Op):
@@ -177,8 +177,8 @@ class Link(Op):
     cred: Cred
 
 
-@operation("unlink", "ops.remove.unlink", Does.REMOVE_NAME | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING, visible=True, since=0,
-    volume=None,
+@operation("unlink", "ops.remove.unlink", Does.REMOVE_NAME | Does.ORPHAN | Does.STEP, DiskUse.SAVES, Despite.NOTHING,
+    visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
         timed=True))  # fmt: skip
 class Unlink(Op):
@@ -187,8 +187,8 @@ class Unlink(Op):
     cred: Cred
 
 
-@operation("rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN, DiskUse.SAVES, Despite.NOTHING,
-    visible=True, since=0, volume=None,
+@operation("rmdir", "ops.remove.rmdir", Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.STEP, DiskUse.SAVES,
+    Despite.NOTHING, visible=True, since=0, volume=None,
     sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH, existing="name"),), Leased.HOLDER, Retry.IF_UNSENT, Successor.ONCE,
         timed=True))  # fmt: skip
 class RmDir(Op):
@@ -200,8 +200,8 @@ class RmDir(Op):
 
 
 @operation("rename", "ops.rename.apply",
-    Does.ADD_NAME | Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT | Does.BRING_DATA, DiskUse.SAVES,
-    Despite.NOTHING, visible=True, since=0, volume="of_parent",
+    Does.ADD_NAME | Does.REMOVE_NAME | Does.MOVE_DIRECTORY | Does.ORPHAN | Does.REGRANT | Does.BRING_DATA | Does.STEP,
+    DiskUse.SAVES, Despite.NOTHING, visible=True, since=0, volume="of_parent",
     sent=Sent(Mode.READ_WRITE,
         (ByName("parent", May.DEPENDS, existing="name"), ByName("parent2", May.SEARCH, existing="name2")), Leased.HOLDER,
         Retry.IF_UNSENT, Successor.ONCE, timed=True))  # fmt: skip
@@ -260,40 +260,44 @@ class CommitSlices(Op):
     dated: bool = False  # a program has set `mtime_ns`, so it may be in the future
 
 
-class NewFile(NamedTuple):
-    """`uid`, `gid`, `chmod`: None leaves what the create gave it. `at_ns`: of the create. `data`: the whole contents."""
+@operation("create_file", "ops.run.create_file", Does.MAKE_INODE | Does.ADD_NAME | Does.ADD_SLICES | Does.STEP, DiskUse.GROWS,
+    Despite.NOTHING, visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (ByName("parent", May.SEARCH),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
+        timed=True))  # fmt: skip
+class CreateFile(Op):
+    """Create a finished file, and do not open it. `uid`, `gid`, `chmod`: None leaves what the create gave it. `data`: the whole
+    contents. `spills` and `kill_priv` are as in CommitSlices."""
 
     parent: Ino
+    name: bytes
     mode: int
     umask: int
-    uid: int | None
-    gid: int | None
-    chmod: int | None
-    name: bytes
-    ino: Ino  # from a range allocated to the session
-    at_ns: int
+    cred: Cred
+    ino: int
     atime_ns: int
     mtime_ns: int
     ctime_ns: int
-    data: NewSlice | None
-
-    @property
-    def shape(self) -> tuple[int | None, ...]:
-        """What decides its permissions and owners."""
-        return self[:6]
-
-
-@operation("create_files", "ops.create_files.apply", Does.MAKE_INODE | Does.ADD_NAME | Does.ADD_SLICES, DiskUse.GROWS,
-    Despite.NOTHING, visible=True, since=0, volume=None,
-    sent=Sent(Mode.READ_WRITE, (ByName("parent", May.DEPENDS, each="files"),), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE,
-        timed=True))  # fmt: skip
-class CreateFiles(Op):
-    """Create finished files. `spills` and `kill_priv` are as in CommitSlices."""
-
-    files: tuple[NewFile, ...]
-    cred: Cred
+    data: NewSlice | None = None
+    uid: int | None = None
+    gid: int | None = None
+    chmod: int | None = None
     spills: bool = False
     kill_priv: bool = False
+
+
+#: The steps of one Run.
+STEPS_MAX: Final = 256
+
+
+@operation("run", "ops.run.apply", Does.NOTHING, DiskUse.GROWS, Despite.NOTHING, visible=True, since=0, volume=None,
+    sent=Sent(Mode.READ_WRITE, (), Leased.HOLDER, Retry.NEVER, Successor.COMPLETE, timed=True))  # fmt: skip
+class Run(Op):
+    """Apply operations that declare Does.STEP, all or none. Each stays in one directory. `times_ns`: of each, as Item.at_ns.
+
+    A run declares nothing that its steps do. The server checks and observes each step as a change of its own."""
+
+    steps: tuple[Op, ...]
+    times_ns: tuple[int, ...]
 
 
 @operation("setxattr", "ops.xattr.set_xattr", Does.SET_ATTRIBUTES | Does.RESIZE | Does.REGRANT, DiskUse.GROWS, Despite.NOTHING,
@@ -749,6 +753,7 @@ class Item(NamedTuple):
     identity: str = ""  # who asked the service for it, on the admin port
     after: int = 0  # the seq of an item with `at_ns` that this one builds on
     is_late: bool = False  # it has `at_ns`, and the leader cannot tell that its lease has lasted
+    is_step: bool = False  # only for observers: it is a step of the Run that follows
 
 
 class Entry(NamedTuple):

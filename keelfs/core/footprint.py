@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import hashlib
 import stat
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from keelfs.core import codec, keys
 from keelfs.core.data.extents import EXTENT_CHARGE
 from keelfs.core.declaration import ByName, ByNumber, Does, Leased
-from keelfs.core.entry import SetAttrValid
+from keelfs.core.entry import STEPS_MAX, SetAttrValid
 from keelfs.core.inode import acl
 from keelfs.core.inode.usage import bytes_of
 from keelfs.core.model import NAME_MAX, Dentry, Inode
 from keelfs.core.operations import REQUESTS, changes_that, changes_with, requests_with
-from keelfs.core.ops.create_files import FILES_MAX
 from keelfs.core.ops.repack import CHUNKS_MAX
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn
@@ -45,13 +45,11 @@ _CONTENTS: Final = int(SetAttrValid.SIZE | SetAttrValid.MTIME | SetAttrValid.MTI
 
 
 class FootprintFields(NamedTuple):
-    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position.
-    `batch`: a list of new files, each of which has the `parents`."""
+    """Fields of a request's message. `names` are those that may exist already; each belongs to the parent at its position."""
 
     inodes: tuple[str, ...] = ()
     parents: tuple[str, ...] = ()
     names: tuple[str, ...] = ()
-    batch: str = ""
 
 
 def _fields(uses: tuple[ByNumber | ByName, ...]) -> FootprintFields:
@@ -60,7 +58,6 @@ def _fields(uses: tuple[ByNumber | ByName, ...]) -> FootprintFields:
         inodes=tuple(use.field for use in uses if isinstance(use, ByNumber)),
         parents=tuple(use.field for use in named),
         names=tuple(use.existing for use in named if use.existing),
-        batch=named[0].each if named else "",
     )
 
 
@@ -74,22 +71,39 @@ REMOTE: Final = changes_with(Leased.SERVICE)
 #: Changes that name an inode and leave it as it is.
 NEUTRAL: Final = changes_with(Leased.NEUTRAL)
 #: Requests that make one inode.
-CREATING: Final = frozenset(kind for kind in changes_that(Does.MAKE_INODE) if not FIELDS[kind].batch)
+CREATING: Final = changes_that(Does.MAKE_INODE)
 #: Changes that take a name from an inode.
 REMOVING: Final = changes_that(Does.REMOVE_NAME)
 #: Changes in a journal that write to a file.
 WRITING: Final = changes_that(Does.WRITE) & JOURNALED
+_MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
+_STEPS: Final = changes_that(Does.STEP)
+
+_Listing = TypeVar("_Listing", bound=Callable[..., list[Any]])
 
 
-def _parts(kind: str, message: Any) -> Sequence[Any]:
-    """The single changes that a request stands for."""
-    batch = FIELDS[kind].batch
-    return getattr(message, batch)[:FILES_MAX] if batch else (message,)  # a longer one is refused
+def steps(run: Any) -> list[tuple[str, Any]]:
+    """The kind and the Request of each step of a Run message. A run with other steps than these is refused later."""
+    return [(kind, step) for step in run.steps[:STEPS_MAX] if (kind := step.WhichOneof("op")) in _STEPS]
 
 
+def _also_of_runs(listing: _Listing) -> _Listing:
+    """Extend a function of `..., kind, message` to runs: it lists the distinct values of all steps."""
+
+    @wraps(listing)
+    def of_any(*arguments: Any) -> list[Any]:
+        if arguments[-2] != "run":
+            return listing(*arguments)
+        found = (listing(*arguments[:-2], kind, getattr(step, kind)) for kind, step in steps(arguments[-1]))
+        return list({value: None for values in found for value in values})
+
+    return cast(_Listing, of_any)
+
+
+@_also_of_runs
 def new_inodes(kind: str, message: Any) -> list[int]:
     """The numbers that a request chooses for the inodes that it makes."""
-    return [one.ino for one in _parts(kind, message) if one.ino] if kind in CREATING or FIELDS[kind].batch else []
+    return [message.ino] if kind in CREATING and message.ino else []
 
 
 def inodes(kind: str, message: Any) -> list[int]:
@@ -99,17 +113,26 @@ def inodes(kind: str, message: Any) -> list[int]:
     return [getattr(message, field) for field in FIELDS[kind].inodes]
 
 
+@_also_of_runs
 def parents(kind: str, message: Any) -> list[int]:
     """The directories whose entries a request uses, each once."""
-    return list({getattr(one, field): None for field in FIELDS[kind].parents for one in _parts(kind, message)})
+    return list({getattr(message, field): None for field in FIELDS[kind].parents})
 
 
+@_also_of_runs
+def moving(kind: str, message: Any) -> list[int]:
+    """The directories whose subdirectories a change may move or remove."""
+    return parents(kind, message) if kind in _MOVING else []
+
+
+@_also_of_runs
 def names(kind: str, message: Any) -> list[tuple[int, bytes]]:
     """The names that a request uses, new ones included, each with its directory."""
     fields = zip(FIELDS[kind].parents, ("name", "name2"), strict=False)
-    return [(getattr(one, parent), getattr(one, name, b"")) for parent, name in fields for one in _parts(kind, message)]
+    return [(getattr(message, parent), getattr(message, name, b"")) for parent, name in fields]
 
 
+@_also_of_runs
 def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
     """The existing entries that a request names."""
     fields, found = FIELDS[kind], []
@@ -121,10 +144,8 @@ def entries(txn: ReadTxn, kind: str, message: Any) -> list[Dentry]:
 
 
 def reach(txn: ReadTxn, kind: str, message: Any) -> tuple[list[int], list[int]]:
-    """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. One pass, for speed."""
-    inode_fields, parent_fields, name_fields, batch = FIELDS[kind]
-    if batch:
-        return parents(kind, message), []
+    """All of `parents`, `inodes` and `entries` by number, and the directories among the entries. Not for runs."""
+    inode_fields, parent_fields, name_fields = FIELDS[kind]
     named = [getattr(message, field) for field in parent_fields + inode_fields]
     subdirectories: list[int] = []
     for at, field in enumerate(name_fields):
@@ -179,14 +200,13 @@ def find(txn: ReadTxn, ino: int) -> Inode | None:
 
 def count(kind: str, message: Any) -> int:
     """As how many changes a request counts in a window."""
-    return len(_parts(kind, message))
+    return len(message.steps) if kind == "run" else 1
 
 
 def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
     """The most bytes that a change adds to any one account. Not for clones, nor for directories that move to other limits."""
-    if FIELDS[kind].batch:
-        inherited = {parent.ino: parent.attribute_bytes for parent in find_all(txn, parents(kind, message))}
-        return sum([CHANGE_BYTES + file.data.len + inherited.get(file.parent, 0) for file in _parts(kind, message)])
+    if kind == "run":
+        return sum([cost_bytes(txn, one, getattr(step, one)) for one, step in steps(message)])
     cost = CHANGE_BYTES
     if kind == "commit_slices":
         for piece in message.slices:
@@ -196,7 +216,7 @@ def cost_bytes(txn: ReadTxn, kind: str, message: Any) -> int:
         if (parent := find(txn, getattr(message, field))) is not None:
             cost += 2 * parent.attribute_bytes  # a new directory inherits the default ACL twice
     if kind in CREATING:
-        return cost
+        return cost + (message.data.len if kind == "create_file" else 0)
     if kind == "rename" and message.parent != message.parent2:
         cost += sum(map(bytes_of, find_all(txn, [entry.ino for entry in entries(txn, kind, message)])))
     named = find_all(txn, inodes(kind, message))
@@ -220,14 +240,14 @@ def _times_counted(inode: Inode | None) -> int:
     return 1 if inode is None or inode.nlink < 2 or inode.is_dir else inode.nlink
 
 
+@_also_of_runs
 def owners(txn: ReadTxn, kind: str, message: Any) -> list[int]:
     """The users and groups that a change may charge, as far as its inodes exist. Not for clones, whiteouts and the trash."""
+    if kind == "create_file":
+        given = [base + getattr(message, field) for field, base in (("uid", 0), ("gid", GROUP)) if message.HasField(field)]
+        return given + _creators(find(txn, message.parent), message.cred)
     if kind in CREATING:
         return _creators(find(txn, message.parent), message.cred)
-    if FIELDS[kind].batch:
-        files = _parts(kind, message)
-        given = [file.uid for file in files if file.HasField("uid")] + [GROUP + one.gid for one in files if one.HasField("gid")]
-        return given + [owner for parent in parents(kind, message) for owner in _creators(find(txn, parent), message.cred)]
     if kind in ("commit_slices", "copy_range"):
         file = find(txn, message.ino2 if kind == "copy_range" else message.ino)
         return [] if file is None else [file.uid, GROUP + file.gid]

@@ -27,9 +27,8 @@ class Result(NamedTuple):
     arrivals  entries of the trash or of `.snapshots` that came or went: tells the leader which mounts to inform; not stored
     survivors sweep: inodes that lost a name and stay, because they have other names or are open; not stored
     granted   locks granted to other sessions, which the leader notifies; not part of the sender's answer, so not stored with it
-    mirrored  for a mirrored record: the results of its items
+    parts     the results of a run's steps, or of a mirrored record's items; not stored
     damaged   the operation was refused or cut short because of damage, which may be on this node only; not stored either
-    files, parents   create_files: all new files, and their directories after the operation; not stored
     again     the operation was applied before, and this is its stored result
     """
 
@@ -43,10 +42,8 @@ class Result(NamedTuple):
     first: int = 0
     count: int = 0  # type: ignore[assignment]  # hides tuple.count, which is not needed here
     granted: Granted = ()
-    mirrored: tuple[Result, ...] = ()
+    parts: tuple[Result, ...] = ()
     arrivals: Arrivals = ()
     survivors: Survivors = ()
     damaged: bool = False
     again: bool = False
-    files: tuple[Inode, ...] = ()
-    parents: tuple[Inode, ...] = ()

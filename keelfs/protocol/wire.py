@@ -20,11 +20,12 @@ from keelfs.core import entry as ops
 from keelfs.core import operations
 from keelfs.core.cluster import formats
 from keelfs.core.data.encoding import SPILL_EXTRA_BYTES
+from keelfs.core.declaration import Does
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.inode_flags import TRASHED
 from keelfs.core.inode.usage import charged_attributes
 from keelfs.core.model import INLINE_MAX, SPILL_MAX, SYMLINK_MAX, XATTR_NAME_MAX, XATTR_VALUE_MAX, CopiedRange, Ino
-from keelfs.core.ops import create_files, repack
+from keelfs.core.ops import repack
 from keelfs.protos import decoding, meta_pb2, wide_times
 from keelfs.protos.attr_layout import ATTR, ATTRIBUTES_SHIFT, BLKSIZE, NO_XATTRS, VERSION_SHIFT
 from keelfs.protos.session_limits import HELD_MAX, RANDOM_BYTES
@@ -45,8 +46,8 @@ OPEN_INODES_MAX: Final = HELD_MAX + (1 << 14)
 NAME_BYTES_MAX: Final = 4096  # beyond the file system's own limit, so that the core gives the right errno
 PATH_BYTES_MAX: Final = 4096
 SLICES_MAX: Final = 1024
-#: A CreateFiles: its inline data, and the other fields of its files.
-BATCH_BYTES_MAX: Final = SPILL_MAX + (256 << 10)
+#: A Run: its inline data, and the other fields of its steps.
+RUN_BYTES_MAX: Final = SPILL_MAX + (256 << 10)
 FINISHED_MAX: Final = 1024
 READS_MAX: Final = 1024
 PLACES_MAX: Final = 4096
@@ -70,6 +71,7 @@ _MESSAGES: Final = messages_of(meta_pb2.Request)
 if _unmatched := _MESSAGES.keys() ^ operations.REQUESTS.keys():
     raise TypeError(f"each request needs a message and a declaration, and these have only one: {sorted(_unmatched)}")
 _OUTLINE_FIELDS: Final = len(meta_pb2.Request.DESCRIPTOR.fields) - len(_KINDS) + 1
+_STEPS: Final = operations.changes_that(Does.STEP)
 _NS: Final = 1_000_000_000
 _SYMLINK: Final = 10
 _KEPT_CREDS_MAX: Final = 4096
@@ -170,10 +172,26 @@ def _check_commit(m: meta_pb2.CommitSlices) -> None:
     _check_inline(m.slices, SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
 
 
-def _check_files(m: meta_pb2.CreateFiles) -> None:
-    if len(m.files) > create_files.FILES_MAX or m.ByteSize() > BATCH_BYTES_MAX:
-        raise FsError(errno.E2BIG, f"a batch has at most {create_files.FILES_MAX} files and {BATCH_BYTES_MAX} bytes")
-    _check_inline([file.data for file in m.files], BATCH_BYTES_MAX, spills=m.spills)
+def _check_file(m: meta_pb2.CreateFile) -> None:
+    _check_name(m)
+    _check_inline((m.data,), SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
+
+
+def _check_run(m: meta_pb2.Run) -> None:
+    if len(m.steps) > ops.STEPS_MAX or m.ByteSize() > RUN_BYTES_MAX:
+        raise FsError(errno.E2BIG, f"a run has at most {ops.STEPS_MAX} steps and {RUN_BYTES_MAX} bytes")
+    for step in m.steps:
+        if not is_step(step, kind := step.WhichOneof("op") or ""):
+            raise FsError(errno.EINVAL, f"this {kind or 'empty request'} cannot be a step of a run; send it alone")
+        if (check := CHANGES[kind].check) is not None:
+            check(getattr(step, kind))
+
+
+def is_step(request: meta_pb2.Request, kind: str) -> bool:
+    """Whether a change can be a step of a run."""
+    if kind == "rename":
+        return request.rename.parent == request.rename.parent2 and not request.rename.flags & ops.RENAME_WHITEOUT
+    return kind in _STEPS
 
 
 def _check_inline(pieces: Iterable[meta_pb2.NewSlice], limit: int, *, spills: bool) -> None:
@@ -281,17 +299,22 @@ def _slice(s: meta_pb2.NewSlice) -> ops.NewSlice:
     return ops.NewSlice(s.chunk, s.pos, s.slice, s.size, s.off, s.len, s.data, s.joins, s.digests)
 
 
-def _file(m: meta_pb2.NewFile) -> ops.NewFile:
+def _create_file(m: meta_pb2.CreateFile) -> ops.Op:
     has = m.HasField
+    file = (Ino(m.parent), m.name, m.mode, m.umask, decode_cred(m.cred), m.ino, m.atime_ns, m.mtime_ns, m.ctime_ns)
     uid, gid, chmod = m.uid if has("uid") else None, m.gid if has("gid") else None, m.chmod if has("chmod") else None
-    data = _slice(m.data) if has("data") else None
-    return ops.NewFile._make(
-        (m.parent, m.mode, m.umask, uid, gid, chmod, m.name, m.ino, m.at_ns, m.atime_ns, m.mtime_ns, m.ctime_ns, data)
-    )
+    return ops.CreateFile(*file, _slice(m.data) if has("data") else None, uid, gid, chmod, m.spills, m.kill_priv)
 
 
-def _create_files(m: meta_pb2.CreateFiles) -> ops.Op:
-    return ops.CreateFiles(tuple(map(_file, m.files)), decode_cred(m.cred), m.spills, m.kill_priv)
+def _run(m: meta_pb2.Run) -> ops.Op:
+    steps, times_ns = [], []
+    for step in m.steps:
+        kind = step.WhichOneof("op") or ""
+        if kind not in _STEPS:
+            raise CorruptState(f"the log holds a step that is unknown to this version: {formats.INSTALL_NEWER}")
+        steps.append(CHANGES[kind].decode(getattr(step, kind)))
+        times_ns.append(step.at_ns)
+    return ops.Run(tuple(steps), tuple(times_ns))
 
 
 def _commit_slices(m: meta_pb2.CommitSlices) -> ops.Op:
@@ -349,7 +372,8 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
     "rename": (_check_rename, None),
     "setattr": (None, _setattr),
     "commit_slices": (_check_commit, _commit_slices),
-    "create_files": (_check_files, _create_files),
+    "create_file": (_check_file, _create_file),
+    "run": (_check_run, _run),
     "setxattr": (_check_setxattr, None),
     "removexattr": (_check_xattr_name, None),
     "allocate_ids": (_check_allocation, None),
@@ -393,11 +417,17 @@ def without_padding(request: meta_pb2.Request, kind: str) -> bytes:
     """Encode an accepted change without what decoding ignores: unknown fields, overridden ones, and unused groups. The limits
     of its kind then bound its size in the log."""
     request.DiscardUnknownFields()
+    _strip(request, kind)
+    for step in request.run.steps:
+        _strip(step, step.WhichOneof("op") or "")
+    return request.SerializeToString()
+
+
+def _strip(request: meta_pb2.Request, kind: str) -> None:
     request.ClearField("found")
     request.ClearField("before")
     if kind in _WITH_CRED and not (cred := getattr(request, kind).cred).enforce and cred.groups:
         cred.ClearField("groups")
-    return request.SerializeToString()
 
 
 def decode_change(raw: bytes) -> tuple[ops.Op, int, int, bool]:

@@ -266,13 +266,13 @@ def _commit_slices(guard: Guard, m: pb.CommitSlices) -> None:
         m.extends = True  # the core trusts that a write comes through a descriptor from before the flag
 
 
-def _create_files(guard: Guard, m: pb.CreateFiles) -> None:
+def _run(guard: Guard, m: pb.Run) -> None:
+    """Check each step as a change of its own."""
     limit = guard.subtree.work + REACH
-    for parent in footprint.parents("create_files", m):
+    for kind, step in footprint.steps(m):
         if guard.subtree.work > limit:
-            raise FsError(errno.E2BIG, "the files are in too many directories; send fewer at a time")
-        if not guard.subtree.may_enter(parent):
-            guard.require(parent, EXEC)
+            raise FsError(errno.E2BIG, "the run has too many directories; send fewer changes at a time")
+        guard.check(step, kind)
 
 
 def _only_read_write(guard: Guard, _: object) -> None:
@@ -357,7 +357,7 @@ _MORE: Final[dict[str, Callable[[Guard, Any], None]]] = {
     "compact_chunk": _compact_chunk,
     "note_reads": _note_reads,
     "rename": _rename,
-    "create_files": _create_files,
+    "run": _run,
     "repack": _repack,
     **dict.fromkeys(("list_removed", "list_snapshots"), _list_own),
     **dict.fromkeys(("create_snapshot", "schedule_snapshots"), _create_snapshot),

@@ -84,7 +84,7 @@ class Directories:
         for at, weight in self.sampler.pick(len(items)):
             result = results[at]
             inode = result.parent2 or result.parent or result.inode
-            if inode is None or result.again:
+            if inode is None or result.again or result.parts:
                 continue
             ino = inode.ino if inode.is_dir else inode.parent
             if ino and (session := items[at].session) and len(changes := self._changes[-1]) < _SAMPLES_MAX:

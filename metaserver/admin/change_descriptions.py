@@ -2,8 +2,8 @@
 
 Operations are interpreted by their fields, not by their kinds: `parent` and `name` are a name in a directory, `ino` is an
 inode, the suffix 2 marks the other side, `cred` says who. So new operations in meta.proto or raft.proto are described as well.
-Other fields go into the details, except file contents and secrets. A batch of files appears as the single changes that it
-stands for.
+Other fields go into the details, except file contents and secrets. A run, and the create of a finished file, appear as the
+single changes that they stand for.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError, Message
 
 from keelfs.base.paced import paced
-from keelfs.core import reads
+from keelfs.core import footprint, reads
 from keelfs.core.declaration import Does
 from keelfs.core.entry import QUOTA_DIRECTORY, RENAME_EXCHANGE, SetAttrValid
 from keelfs.core.errors import FsError
@@ -54,11 +54,14 @@ class ChangeFilter(NamedTuple):
 
 
 class _Part(NamedTuple):
-    """One change: the operation's name and message, and the number in its result."""
+    """One change: the operation's name and message, the number in its result, and whether it has changed nothing. `at_ns`:
+    of a step."""
 
     kind: str
     op: Any
     number: int
+    unchanged: bool = False
+    at_ns: int = 0
 
 
 class Describer:
@@ -78,24 +81,30 @@ class Describer:
             operations = list(map(_op_of, entry.items))
         except DecodeError as error:
             raise Damaged(f"record {record.index} holds no entry") from error
-        same = frozenset(record.unchanged)
-        positions = itertools.count()
+        same, same_steps = frozenset(record.unchanged), frozenset(record.unchanged_steps)
+        positions, step_numbers = itertools.count(), enumerate(record.step_numbers)
         async for at, (kind, op) in paced(enumerate(operations)):
             errno = record.errnos[at] if at < len(record.errnos) else 0
             number = record.numbers[at] if at < len(record.numbers) else 0
-            is_batch = kind == "create_files" and bool(op.files)
-            unchanged = at in same and (is_batch or _is_about_inode(op))
-            is_shown = not (self._wanted.done and (errno or unchanged or kind in _HOUSEKEEPING))
-            async for part in paced(_parts(op) if is_batch and not (errno or unchanged) else [_Part(kind, op, number)]):
+            parts = [_Part(kind, op, number, at in same and (kind == "run" or _is_about_inode(op)))]
+            if not errno and at not in same:
+                if kind == "run":
+                    steps = zip(footprint.steps(op), step_numbers, strict=False)
+                    parts = [
+                        _Part(one, getattr(step, one), ino, n in same_steps, step.at_ns) for (one, step), (n, ino) in steps
+                    ]
+                parts = [single for part in parts for single in _singles(part)]
+            async for part in paced(parts):
                 position = next(positions)
+                is_shown = not (self._wanted.done and (errno or part.unchanged or kind in _HOUSEKEEPING))
                 if is_shown and (change := await self._change(record, at, entry, part)) is not None:
-                    change.item, change.errno, change.unchanged = position, errno, unchanged
+                    change.item, change.errno, change.unchanged = position, errno, part.unchanged
                     yield change
 
     async def _change(
         self, record: changelog_pb2.Record, at: int, entry: raft_pb2.LogEntry, part: _Part
     ) -> changelog_pb2.Change | None:
-        kind, op, number = part
+        kind, op, number = part[:3]
         item = entry.items[at]
         session = item.session or getattr(op, "session", 0)
         who = self._history.who(session)
@@ -197,24 +206,26 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
     return inner, getattr(request, inner, request)
 
 
-def _parts(batch: meta_pb2.CreateFiles) -> Iterator[_Part]:
-    """Each file has a `setattr` only if the batch shows that a program has set something."""
-    for file in batch.files:
-        ino, cred = file.ino, batch.cred
-        create = meta_pb2.Create(
-            parent=file.parent, name=file.name, mode=file.mode, umask=file.umask, exclusive=True, cred=cred
-        )
-        yield _Part("create", create, ino)
-        if file.HasField("data"):
-            yield _Part("commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino)
-        change = meta_pb2.SetAttr(ino=ino, mode=file.chmod, uid=file.uid, gid=file.gid, cred=cred)
-        change.valid = SetAttrValid.MODE * file.HasField("chmod")
-        change.valid |= SetAttrValid.UID * file.HasField("uid") | SetAttrValid.GID * file.HasField("gid")
-        if not file.at_ns <= min(file.atime_ns, file.mtime_ns) <= max(file.atime_ns, file.mtime_ns) <= file.ctime_ns:
-            change.valid |= SetAttrValid.ATIME | SetAttrValid.MTIME
-            change.atime_ns, change.mtime_ns = file.atime_ns, file.mtime_ns
-        if change.valid:
-            yield _Part("setattr", change, ino)
+def _singles(part: _Part) -> Iterator[_Part]:
+    """Split the create of a finished file. It has a `setattr` only if it shows that a program has set something."""
+    if part.kind != "create_file":
+        yield part
+        return
+    file, ino = part.op, part.number
+    create = meta_pb2.Create(
+        parent=file.parent, name=file.name, mode=file.mode, umask=file.umask, exclusive=True, cred=file.cred
+    )
+    yield _Part("create", create, ino)
+    if file.HasField("data"):
+        yield _Part("commit_slices", meta_pb2.CommitSlices(ino=ino, slices=[file.data], mtime_ns=file.mtime_ns), ino)
+    change = meta_pb2.SetAttr(ino=ino, mode=file.chmod, uid=file.uid, gid=file.gid, cred=file.cred)
+    change.valid = SetAttrValid.MODE * file.HasField("chmod")
+    change.valid |= SetAttrValid.UID * file.HasField("uid") | SetAttrValid.GID * file.HasField("gid")
+    if not part.at_ns <= min(file.atime_ns, file.mtime_ns) <= max(file.atime_ns, file.mtime_ns) <= file.ctime_ns:
+        change.valid |= SetAttrValid.ATIME | SetAttrValid.MTIME
+        change.atime_ns, change.mtime_ns = file.atime_ns, file.mtime_ns
+    if change.valid:
+        yield _Part("setattr", change, ino)
 
 
 def _inode_of(op: Any) -> int:

@@ -63,6 +63,8 @@ class Fresh(NamedTuple):
     errnos: list[int]
     numbers: list[int]
     unchanged: list[int]
+    step_numbers: list[int]
+    unchanged_steps: list[int]
     facts: list[changelog_pb2.HistoryFact]
     counters: tuple[int, ...]
     shows_damage: bool
@@ -143,6 +145,7 @@ class Changelog:
         errnos: list[int] = []
         numbers: list[int] = []
         unchanged: list[int] = []
+        steps: list[Any] = []  # their inodes
         for result in results:
             inode: Any = result[_INODE]
             if inode is None:
@@ -154,6 +157,8 @@ class Changelog:
             else:
                 if inode[_VERSION] != version or result.again:
                     unchanged.append(len(numbers))
+                elif result.parts:
+                    steps += [part[_INODE] for part in result.parts]
                 numbers.append(inode[_INO])
         self._pending.append(
             Fresh(
@@ -166,6 +171,8 @@ class Changelog:
                 errnos,
                 numbers,
                 unchanged,
+                steps and [inode[_INO] for inode in steps],
+                steps and [at for at, inode in enumerate(steps) if inode[_VERSION] != version],
                 self.history.learn(index, items, results),
                 counters,
                 shows_damage,
@@ -332,6 +339,9 @@ def _encode(run: Sequence[Fresh]) -> bytes:
             record.errnos.extend(one.errnos)
         if one.unchanged:
             record.unchanged.extend(one.unchanged)
+        if one.step_numbers:
+            record.step_numbers.extend(one.step_numbers)
+            record.unchanged_steps.extend(one.unchanged_steps)
         if one.counters:
             record.counters.extend(one.counters)
         if one.shows_damage:

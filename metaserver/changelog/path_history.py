@@ -26,7 +26,7 @@ from keelfs.protos import changelog_pb2
 
 FACTS_MAX: Final = 200_000
 
-_NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS)
+_NOTED: Final = types_that(Does.MOVE_DIRECTORY | Does.CHANGE_SESSIONS) | {ops.Run}
 
 
 class FormerName(NamedTuple):
@@ -107,6 +107,9 @@ class PathHistory:
                         index=index, session=op.session, volume_id=who.volume, client=who.client, identity=who.identity
                     )
                     return [closed]
+            case ops.Run():
+                steps = zip(op.steps, result.parts, strict=True)
+                return [fact for step, part in steps if type(step) in _NOTED for fact in self._learn(index, step, part)]
             case ops.RmDir() | ops.RemoveTree() if result.inode is not None and result.inode.is_dir:
                 return [_left(index, result.inode.ino, op.parent, op.name)]
             case ops.Rename():

@@ -42,7 +42,6 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
-_MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 _COPYING_TREES: Final = changes_that(Does.COPY_TREE)
 _SUMMING_UP: Final = requests_that(Does.SUM_UP)
 
@@ -341,7 +340,7 @@ class Admission:
         change = self._changes[key] = _Change(
             stream.volume,
             parents + inodes,
-            parents if kind in _MOVING else [],
+            footprint.moving(kind, message),
             targets,
             charge,
             self._written(stream.session, request, kind) if request.at_ns or request.seen else [],

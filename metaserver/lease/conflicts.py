@@ -51,6 +51,8 @@ class Conflicts:
     def of(self, session: int, request: meta_pb2.Request, kind: str) -> str:
         """What the change would overwrite; empty if nothing."""
         txn, message = self._txn, getattr(request, kind)
+        if kind == "run":
+            return next(filter(None, (self.of(session, step, one) for one, step in footprint.steps(message))), "")
         for inode in footprint.find_all(txn, [one.ino for one in footprint.entries(txn, kind, message)]):
             if why := self._of_name(session, request, kind, inode):
                 return why

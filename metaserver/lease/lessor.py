@@ -217,7 +217,7 @@ class Lessor:
             above = self.table.get(made.parent)
             if above is not None and above.session == item.session:
                 self.table.add(made.ino, Lease(item.session, made.volume, above.scope, is_sent=True))
-        elif session.stream is not None:
+        elif session.stream is not None and not item.is_step:  # the answer to a run has no place for leases
             with contextlib.suppress(CorruptState):  # an observer must not fail
                 if (lease := self._offer(session.stream, made)) is not None:
                     self.table.add(made.ino, lease)

@@ -162,8 +162,6 @@ class LeaseTable:
         inode = result.parent or result.inode
         if not item.at_ns or inode is None or item.session in self._late:
             return False
-        if result.parents:
-            return all(self.holds(item.session, one.ino) for one in result.parents)
         return self.holds(item.session, inode.ino if inode.is_dir else inode.parent)
 
     def leaseholder(self, inode: Inode) -> Leaseholder | None:

@@ -119,7 +119,7 @@ class EntryWork:
 
 _ESTIMATES: Final[dict[type, Callable[[EntryWork, Any], int]]] = {
     ops.CommitSlices: EntryWork.of_commit,
-    ops.CreateFiles: lambda _, op: 2 * len(op.files) + 4 * len({file.shape for file in op.files}),
+    ops.Run: lambda _, op: 2 * len(op.steps),
     ops.SetAttr: EntryWork.of_setattr,
     ops.Fallocate: EntryWork.of_fallocate,
     ops.CopyRange: EntryWork.of_copy,

@@ -61,8 +61,8 @@ class Walks:
         try:
             if kind is ops.Rename:
                 self._rename(op)
-            elif kind is ops.CreateFiles:
-                self._enter_all({file.parent for file in op.files})
+            elif kind is ops.Run:
+                self._enter_all({step.parent for step in op.steps})
             elif kind in _IN_DIRECTORY:
                 self._enter(op, self._depth(op.parent))
             elif kind in _RESIZED:

@@ -17,7 +17,7 @@ UNIT_GROUPS: Final = 256
 
 EXTRA: Final[dict[type, Callable[[Any], int]]] = {
     ops.CommitSlices: lambda op: len(op.slices) // 2,
-    ops.CreateFiles: lambda op: len(op.files),
+    ops.Run: lambda op: len(op.steps),
     ops.NoteReads: lambda op: len(op.inodes) // 4,
     ops.FinishDeletes: lambda op: len(op.slices) // 4,
     ops.CompactChunk: lambda op: 32 + len(op.ranges) // 8,

@@ -86,9 +86,8 @@ class Copying:
                 continue
             if isinstance(op, ops.CommitSlices) and result.inode is not None:
                 self._committed(wanted, op.ino, op.slices, result.inode.volume)
-            elif isinstance(op, ops.CreateFiles) and result.inode is not None:
-                for file in op.files:
-                    self._committed(wanted, file.ino, [file.data] if file.data else [], result.inode.volume)
+            elif isinstance(op, ops.CreateFile) and result.inode is not None:
+                self._committed(wanted, result.inode.ino, [op.data] if op.data else [], result.inode.volume)
             elif isinstance(op, ops.CompactChunk):
                 self._rewritten(wanted, [op.ino], op.slice, sum([length for _, length in op.ranges]))
             elif isinstance(op, ops.Repack):

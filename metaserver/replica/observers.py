@@ -9,15 +9,18 @@ proxy. An exception in an observer stops the replicator like one in `apply`: the
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
+from operator import attrgetter
+from typing import Final, Protocol
 
-from keelfs.core.entry import Entry, Item, MirrorRecord, Op, Result
+from keelfs.core.entry import Entry, Item, MirrorRecord, Op, Result, Run
 
 #: Gets a successful operation, with its sender, and its result.
 Handler = Callable[[Item, Result], None]
 Handlers = Mapping[type[Op], Handler]
 #: Gets the operations of an entry and their results, whatever they are.
 EntryObserver = Callable[[Sequence[Item], Sequence[Result]], None]
+
+_PARTS: Final = attrgetter("parts")
 
 
 class Observer(Protocol):
@@ -29,7 +32,7 @@ class Observer(Protocol):
 
 class Observers:
     """The observers of one leadership. They handle each operation in the given order; `each_entry` follows. At a mirror, the
-    operations are those of the source's entries."""
+    operations are those of the source's entries. The steps of a run come as operations of their own, before the run."""
 
     def __init__(
         self,
@@ -59,6 +62,8 @@ class Observers:
         """Call the handlers for an applied entry."""
         if items and type(items[0].op) is MirrorRecord:
             items, results = _of_source(items, results)
+        if any(map(_PARTS, results)):
+            items, results = _with_steps(items, results)
         handlers = self._handlers
         for item, result in zip(items, results, strict=True):
             if not result.errno:
@@ -73,7 +78,21 @@ def _of_source(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[I
     told: list[Item] = []
     gave: list[Result] = []
     for item, result in zip(items, results, strict=True):
-        if isinstance(item.op, MirrorRecord) and result.mirrored:
+        if isinstance(item.op, MirrorRecord) and result.parts:
             told += item.op.entry.items
-            gave += result.mirrored
+            gave += result.parts
+    return told, gave
+
+
+def _with_steps(items: Sequence[Item], results: Sequence[Result]) -> tuple[list[Item], list[Result]]:
+    """The items and results, with the steps of each run that has just taken effect in front of it."""
+    told: list[Item] = []
+    gave: list[Result] = []
+    for item, result in zip(items, results, strict=True):
+        if type(item.op) is Run and result.parts:
+            session, seq, acked_seq, _, at_ns, identity, after, is_late, _ = item
+            told += [Item(session, seq, acked_seq, step, at_ns, identity, after, is_late, True) for step in item.op.steps]
+            gave += result.parts
+        told.append(item)
+        gave.append(result)
     return told, gave

@@ -20,11 +20,11 @@ from keelfs.core.entry import (
     AllocateIds,
     Clone,
     CommitSlices,
-    CreateFiles,
     Item,
     MkDir,
     Op,
     Result,
+    Run,
     SetLock,
 )
 from keelfs.core.errors import CorruptState, FsError
@@ -63,6 +63,13 @@ _ADD_SLICES: Final = types_that(Does.ADD_SLICES)
 
 def _results_max(stream: Stream) -> int:
     return min(IDENTITY_RESULTS_MAX // (len(stream.budget.levels[0].streams) or 1), RESULTS_MAX)
+
+
+def _new_slices(op: Op) -> int:
+    """The most slices that a change adds."""
+    if type(op) is Run:
+        return sum(map(_new_slices, op.steps))
+    return len(op.slices) or 1 if type(op) is CommitSlices else int(type(op) in _ADD_SLICES)
 
 
 def _encode(stream: Stream, request: meta_pb2.Request, answer: Result | FsError) -> None:
@@ -199,8 +206,7 @@ class LoggedChanges:
             refusal = too_many_locks() if self.locks.is_full(item.session) else None
         elif type(op) is AllocateIds:
             refusal = stream.budget.take_numbers(op.count)
-        elif type(op) in _ADD_SLICES and not item.at_ns:
-            slices = len(op.slices) if type(op) is CommitSlices else len(op.files) if type(op) is CreateFiles else 1
+        elif not item.at_ns and (slices := _new_slices(op)):
             refusal = self.deletes.refusal(stream.volume, self.queries.txn, name_of(session.identity), slices)
         if refusal is None and stream.guard is not None:
             self.admission.growth.begin(session, stream.guard.subtree, request, kind)
@@ -221,7 +227,7 @@ class LoggedChanges:
             raw = wire.without_padding(request, kind)
             weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
         done = partial(self._answer, stream, request.id, item, weight)
-        if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).reserved_bytes:
+        if type(op) in (CommitSlices, Run) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)
             done = partial(self._answer_commit, item, done)
         stream.lane.begin_write(weight)

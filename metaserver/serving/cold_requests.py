@@ -72,7 +72,8 @@ def _change(kind: str, txn: ReadTxn, _: Stream, m: Any) -> None:
     """The usual reads of a change. The applier prefetches any others, but then later changes and reads wait too."""
     for parent, name in footprint.names(kind, m):
         txn.get(keys.dentry(parent, name[:NAME_MAX]))
-    for inode in footprint.find_all(txn, footprint.reach(txn, kind, m)[0]):
+    named: list[int] = [entry.ino for entry in footprint.entries(txn, kind, m)]
+    for inode in footprint.find_all(txn, footprint.parents(kind, m) + footprint.inodes(kind, m) + named):
         if inode.is_reg and inode.allocated:
             next(txn.scan(keys.chunks(inode.ino)), None)
         _above(txn, inode.ino if inode.is_dir else inode.parent)

@@ -39,7 +39,7 @@ async def accepted(txn: ReadTxn, session: LiveSession, guard: Guard | None, list
         with contextlib.suppress(CorruptState):  # a damaged volume takes no changes
             inode = footprint.find(txn, ino)
             if inode is None:
-                # The file may still be in the journal, and CreateFiles opens nothing.
+                # The file may still be in the journal, and CreateFile opens nothing.
                 if inode_creation.is_allocated(txn, session.id, ino):
                     found.add(ino)
             elif inode.volume == session.volume and (check is None or await check.is_valid(inode)):

@@ -6,7 +6,7 @@ import errno
 
 from keelfs.core import footprint
 from keelfs.core.declaration import Does
-from keelfs.core.entry import Clone, CopyRange, Create, CreateFiles, Link, Op, Result, SetLock
+from keelfs.core.entry import Clone, CopyRange, Link, Op, Result, Run, SetLock
 from keelfs.core.errors import FsError
 from keelfs.core.lock.locks import F_UNLCK, F_WRLCK
 from keelfs.core.snapshots.namespace import INO_BITS, NAME, WithSnapshots, is_list, list_of
@@ -19,8 +19,8 @@ def refusal() -> FsError:
 
 def may_concern(op: Op) -> bool:
     """A quick test, which nearly every change fails."""
-    if type(op) is CreateFiles:
-        return any(file.parent >> INO_BITS or file.name == NAME for file in op.files)
+    if type(op) is Run:
+        return any(map(may_concern, op.steps))
     numbers = getattr(op, "ino", 0) | getattr(op, "parent", 0) | getattr(op, "ino2", 0) | getattr(op, "parent2", 0)
     return bool(numbers >> INO_BITS) or NAME in (getattr(op, "name", b""), getattr(op, "name2", b""))
 
@@ -31,9 +31,9 @@ def answer(txn: WithSnapshots, volume: int, op: Op) -> Result | None:
     def is_read_only(ino: int) -> bool:
         return txn.is_read_only(ino) and any(one.volume == volume for one in footprint.find_all(txn, [ino]))
 
-    if isinstance(op, CreateFiles):
-        for file in op.files:
-            answer(txn, volume, Create(file.parent, file.name, file.mode, file.umask, True, op.cred))
+    if isinstance(op, Run):
+        for step in filter(may_concern, op.steps):
+            answer(txn, volume, step)
         return None
     if any(is_read_only(getattr(op, field, 0)) for field in ("parent", "parent2", "ino2")):
         raise refusal()

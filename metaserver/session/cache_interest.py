@@ -221,6 +221,8 @@ class CacheInterest:
             touch(self, others, item.op, result)
             if self._guarding and type(item.op) in _REGRANTING and (inode.is_dir or (result.other or inode).is_dir):
                 self._notified.update([self._streams[slot] for slot in _slots(self._guarding.get(inode.volume, 0))])
+        if item.is_step:
+            return  # the run waits for the acknowledgements of all its steps
         seq = item.seq or (next(self._acknowledgements.own_seqs) if self._moved else 0)  # `keelfs file remove` has none
         if self._notified:
             if author is not None:
@@ -294,8 +296,6 @@ class CacheInterest:
         if result.other is not None and result.other.nlink:
             self.saw(author, result.other)
         self.saw(author, parent)
-        for one in result.parents:
-            self.watch(author, one.ino)
 
     def _trash_changed(self, arrivals: Arrivals) -> None:
         """Send all streams, including the author's, the changed entries that the operation did not name."""
@@ -416,12 +416,6 @@ def _made(interest: CacheInterest, others: int, op: _Named, result: Result) -> N
         interest.tell_entry(others, result.parent, op.name)
 
 
-def _made_files(interest: CacheInterest, others: int, op: ops.CreateFiles, result: Result) -> None:
-    parents = {one.ino: one for one in result.parents}
-    for file in op.files:
-        interest.tell_entry(others, parents[file.parent], file.name)
-
-
 def _linked(interest: CacheInterest, others: int, op: _Named, result: Result) -> None:
     assert result.inode is not None
     if result.parent is not None:
@@ -474,8 +468,6 @@ def _invalidation(op: type[Op]) -> _Touch | None:
     if Does.REMOVE_NAME in does:
         return _renamed if Does.ADD_NAME in does else _removed
     if Does.ADD_NAME in does:
-        if op is ops.CreateFiles:
-            return _made_files
         if Does.SET_ATTRIBUTES in does:  # the name may exist already, as that of a junction
             return _attached
         return _made if does & (Does.MAKE_INODE | Does.COPY_TREE) else _linked

@@ -186,7 +186,7 @@ class Reservations:
     def handlers(self) -> Handlers:
         return {
             ops.CommitSlices: self._on_commit,
-            ops.CreateFiles: self._on_commit,
+            ops.Run: self._on_commit,
             **dict.fromkeys(_LIMITING, self._on_limits),
         }
 

@@ -23,7 +23,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keelfs.core.access.grant import Mode
-from keelfs.core.ops import create_files, repack, repair
+from keelfs.core.entry import STEPS_MAX
+from keelfs.core.ops import repack, repair
 from keelfs.csi import serving as csi_serving
 from keelfs.csi.sidecar import webhook
 from keelfs.metaserver.admin import trash_admin
@@ -169,10 +170,11 @@ def full(kind: Any, **fields: Any) -> Any:
 def test_the_largest_legal_messages_pass() -> None:
     groups, places = [2**32 - 1] * wire.GROUPS_MAX, [2**32 - 1] * wire.PLACES_MAX
     cred, piece, many = full(pb.Cred, groups=groups), full(pb.NewSlice), [LARGEST] * wire.OPEN_INODES_MAX
-    files = [full(pb.NewFile, data=piece)] * create_files.FILES_MAX
+    file = full(pb.CreateFile, data=piece, cred=full(pb.Cred, groups=groups[:50]))
     copies = [full(pb.CopiedRange)] * repack.EXTENTS_MAX
     operations = {
-        "create_files": full(pb.CreateFiles, files=files, cred=cred),
+        "create_file": full(pb.CreateFile, data=piece, cred=cred),
+        "run": full(pb.Run, steps=[full(pb.Request, create_file=file)] * STEPS_MAX),
         "commit_slices": full(pb.CommitSlices, slices=[piece] * wire.SLICES_MAX),
         "compact_chunk": full(pb.CompactChunk, pos=places, len=places),
         "repack": full(pb.Repack, copies=copies, inodes=many[: repack.CHUNKS_MAX], chunks=places[: repack.CHUNKS_MAX]),

@@ -1,4 +1,4 @@
-"""A hostile client hides one bad file in a CreateFiles: on time, from its journal, and late."""
+"""A hostile client hides one bad file in a run: on time, from its journal, and late."""
 
 from __future__ import annotations
 
@@ -19,11 +19,12 @@ from tests.access.intruder import Intruder
 from tests.access.samples import state
 from tests.access.test_neighbours import MIB, Street, journal, lease, recalls
 from tests.metaserver.stream_peer import ino_of
+from tests.run_messages import files_of, run_of_files
 
 street = test_neighbours.street
 
 
-async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.CreateFiles:
+async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.Run:
     """Sound files of `size` bytes in her directory. `last` replaces fields of the last one."""
     ino, number = [(await eve.ask(pb.AllocateIds(kind=kind, count=count))).first for kind in (ops.INODE_IDS, ops.SLICE_IDS)]
     files: list[dict[str, Any]] = [
@@ -31,7 +32,7 @@ async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb
     ]
     for at, file in enumerate(files if size else ()):
         file["data"] = {"slice": number + at, "size": size, "len": size}
-    return pb.CreateFiles(files=[*files[:-1], files[-1] | last])
+    return run_of_files([*files[:-1], files[-1] | last])
 
 
 def make_late(street: Street) -> None:
@@ -54,7 +55,7 @@ async def test_one_bad_file_refuses_the_batch(street: Street, way: str) -> None:
         *[({"parent": outside}, errno.ENOENT) for outside in (street.other.top, admin.root)],
         ({"name": b"file"}, errno.EEXIST),
         ({"name": b"../homework/new"}, errno.EINVAL),
-        *[({"ino": ino}, errno.EINVAL) for ino in (0, street.own.file, street.other.file, their_ino)],
+        *[({"ino": ino}, errno.EINVAL) for ino in (street.own.file, street.other.file, their_ino)],
         *[
             ({"data": {"slice": number, "size": 6, "len": 6} | more}, errno.EINVAL)
             for number in (their_slice, used_slice)
@@ -68,7 +69,7 @@ async def test_one_bad_file_refuses_the_batch(street: Street, way: str) -> None:
         assert state(street.site) == before, last
     for field, code in (("ino", errno.EINVAL), ("name", errno.EEXIST)):
         twice = await batch(eve)
-        setattr(twice.files[1], field, getattr(twice.files[0], field))
+        setattr(files_of(twice)[1], field, getattr(files_of(twice)[0], field))
         assert (await eve.ask(twice, at_ns=at_ns)).errno == code
     ino_of(await eve.ask(await batch(eve), at_ns=at_ns))
     assert not invariants.check(store)
@@ -107,7 +108,7 @@ async def test_empty_files_cannot_take_the_inodes_of_another(street: Street, mon
         make_late(street)
     batches = [await batch(eve, 8, 0) for _ in range(17)]
     if way == "all at once":
-        flood = [pb.Request(seq=1000 + at, at_ns=time.time_ns(), create_files=one) for at, one in enumerate(batches[:-1])]
+        flood = [pb.Request(seq=1000 + at, at_ns=time.time_ns(), run=one) for at, one in enumerate(batches[:-1])]
         eve.send(requests=[one.SerializeToString() for one in flood])
         batches = batches[-1:]
     for one in batches:
@@ -131,6 +132,6 @@ async def test_a_batch_cannot_give_files_to_an_owner_whose_headroom_another_has(
     if way == "late":
         make_late(street)
     files = await batch(eve) if way.startswith("unreserved") else await batch(eve, 10, 50 * MIB)
-    for file in files.files[1:]:
+    for file in files_of(files)[1:]:
         setattr(file, owner, 7)
     assert (await journal(eve, files)).errno == (errno.EDQUOT if way.startswith("unreserved") else errno.ENOSPC)

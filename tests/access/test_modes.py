@@ -38,7 +38,8 @@ OVERWRITES = {
     *("open to overwrite", "overwrite", "commit a hole", "unlink", "rmdir", "rename from there", "rename to there", "exchange"),
     *("chmod", "truncate", "chattr", "set an xattr", "remove an xattr", "punch a hole", "compact", "repack"),
     *("copy_file_range from there", "copy_file_range to there", "take deletes", "finish deletes"),
-    *("create a snapshot", "schedule snapshots", "delete a snapshot", "hold a snapshot", "create files"),
+    *("create a snapshot", "schedule snapshots", "delete a snapshot", "hold a snapshot", "run"),
+    "create a finished file",
 }
 REFUSED = {Mode.READ_ONLY: APPENDS | OVERWRITES, Mode.APPEND_ONLY: OVERWRITES, Mode.READ_WRITE: set()}
 

@@ -22,6 +22,7 @@ from tests.access.granted import Site, secured
 from tests.access.intruder import Intruder, intrude
 from tests.access.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
 from tests.metaserver.stream_peer import Peer, ino_of
+from tests.run_messages import run_of_files
 from tests.waiting import until
 
 AS_USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
@@ -425,10 +426,10 @@ async def test_a_batch_is_made_as_the_grants_user(scene: Scene) -> None:
         file = {"parent": scene.own.top, "name": b"new", "ino": ino, "mode": 0o4755}
         refused = [({"uid": 0}, errno.EPERM), ({"gid": 0}, errno.EPERM), ({"parent": closed}, errno.EACCES)]
         for fields, code in refused:
-            assert (await eve.ask(pb.CreateFiles(files=[file | fields]))).errno == code
-        assert (await eve.ask(pb.CreateFiles(files=[file, file | {"parent": scene.other.top}]))).errno == errno.ENOENT
-        assert (await eve.ask(pb.CreateFiles(files=[file]), at_ns=1)).errno == errno.EINVAL  # she never had a lease
-        assert not (await eve.ask(pb.CreateFiles(files=[file | {"data": pb.NewSlice(slice=number, size=1, len=1)}]))).errno
+            assert (await eve.ask(run_of_files([file | fields]))).errno == code
+        assert (await eve.ask(run_of_files([file, file | {"parent": scene.other.top}]))).errno == errno.ENOENT
+        assert (await eve.ask(run_of_files([file]), at_ns=1)).errno == errno.EINVAL  # she never had a lease
+        assert not (await eve.ask(run_of_files([file | {"data": pb.NewSlice(slice=number, size=1, len=1)}]))).errno
     made = reads.getattr(scene.site.server.store, ino)
     assert (made.uid, made.gid, made.mode) == (1000, 100, 0o100755)
 

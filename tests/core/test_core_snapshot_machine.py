@@ -47,7 +47,7 @@ OF_CLUSTER = {
     *(e.SetBackups, e.NoteRehearsal),
     *(e.LeaveVolume, e.ReceiveVolume, e.RaiseNumbers),  # they carry snapshots as they are (test_core_moves.py)
 }
-NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
+NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFile, e.Run)
 Copy = dict[bytes, tuple[Any, ...]]
 #: Operations that build on each other. It gets the result of each, and other operations come in between.
 Job = Generator[e.Op, Result, None]
@@ -325,8 +325,17 @@ def finished_files(run: Run) -> Job:
     first, pack = (yield e.AllocateIds(e.INODE_IDS, 2)).first, next(run.slices)
     pieces = [e.NewSlice(0, 0, pack, 40, 20 * at, 20, joins=at > 0, digests=bytes(32)) for at in range(2)]
     places = [(Ino(first + at), data, *run.place()) for at, data in enumerate(pieces)]
-    files = [e.NewFile(parent, 0o644, 0, 1, None, 0o600, name, ino, 0, 0, 0, 0, data) for ino, data, parent, name in places]
-    if not (yield e.CreateFiles(tuple(files), ROOT)).errno:
+    files = [
+        e.CreateFile(parent, name, 0o644, 0, ROOT, ino, 0, 0, 0, data, 1, None, 0o600) for ino, data, parent, name in places
+    ]
+    parent, name = files[0].parent, files[0].name
+    more = [
+        e.MkDir(*run.place(), 0o755, 0, ROOT),
+        e.Rename(parent, name, parent, run.place()[1], 0, ROOT),
+        e.Unlink(*run.place(), ROOT),
+    ]
+    steps = (*files, *run.random.sample(more, run.random.randrange(3)))
+    if not (yield e.Run(steps, (0,) * len(steps))).errno or not (yield files[0]).errno:
         run.written.add(pack)
 
 

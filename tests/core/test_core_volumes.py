@@ -262,7 +262,7 @@ def test_the_end_of_a_move_refuses_objects_that_may_be_only_in_the_old_store(kin
     def adding(number: int) -> e.Op:
         if kind == "create":
             new, data = world.do(e.AllocateIds(e.INODE_IDS, 1)).first, e.NewSlice(0, 0, number, 3, 0, 3)
-            return e.CreateFiles((e.NewFile(world.root, 0o644, 0, None, None, None, b"g", Ino(new), 0, 0, 0, 0, data),), ROOT)
+            return e.CreateFile(world.root, b"g", 0o644, 0, ROOT, new, 0, 0, 0, data)
         digest = compact_chunk.digest(extents.decode(world.txn.data[keys.chunk(ino, 0)]))
         repack = e.Repack(number, 3, (CopiedRange(old, 0, 3, 0),), ((ino, 0),))
         return {"commit": commit(number), "compact": e.CompactChunk(ino, 0, number, ((0, 3),), digest), "repack": repack}[kind]

@@ -33,7 +33,9 @@ def test_a_batch_takes_only_what_its_request_can_express() -> None:
     assert made.take(*create(1))
     for unfit in (
         create(2, mode=0o4755),
-        create(2, cred={"uid": 7}),
+        create(2, cred={"groups": [2**31] * 20_000}),
+        (pb.Request(rename=pb.Rename(parent=1, parent2=2)), "rename", ATTR),
+        (pb.Request(link=pb.Link()), "link", ATTR),
         commit(1, pos=1),
         commit(1, chunk=1),
         change(valid=FATTR_SIZE),
@@ -42,6 +44,15 @@ def test_a_batch_takes_only_what_its_request_can_express() -> None:
     ):
         assert not made.take(*unfit), unfit[0]
     assert [made.take(*one) for one in (create(2), change(valid=FATTR_MODE), commit(1), commit(1))] == [True, True, True, False]
+
+
+def test_nothing_is_folded_into_a_file_after_its_rename() -> None:
+    """The rename would then come last, and set the ctime back."""
+    made = batch.Batch(1, 0.0)
+    assert made.take(*create(1))
+    assert made.take(pb.Request(rename=pb.Rename(), found=[1]), "rename", ATTR)
+    assert not made.take(*commit(1))
+    assert not made.take(*change(valid=FATTR_MODE))
 
 
 def test_too_much_spilled_data_goes_as_single_changes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,7 +70,7 @@ async def test_creates_wait_for_a_commit_that_has_split_another_file() -> None:
     made.seal()
     made.add(*create(2), 2, True)
     assert made.add(*commit(1), 3, True) is None
-    assert made.before_create() is reached.return_value
+    assert made.before_step() is reached.return_value
     reached.assert_called_once_with(3)
 
 

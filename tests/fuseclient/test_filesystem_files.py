@@ -304,7 +304,7 @@ async def test_o_sync_waits_for_the_servers_in_a_leased_directory() -> None:
     writing = asyncio.ensure_future(write(fs, attr.ino, opened.fh, 0, b"hello"))
     for _ in range(20):
         await asyncio.sleep(0)
-    assert [len(batch.files) for batch in meta.asked("create_files")] == [1]
+    assert [len(run.steps) for run in meta.asked("run")] == [1]
     assert not writing.done()
     meta.deliver()
     assert await writing == 5

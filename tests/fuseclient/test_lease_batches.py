@@ -40,11 +40,11 @@ async def both(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 @pytest.fixture
 def sent(both: Scene, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """For each request of the journal: the files of a batch, or 0."""
+    """For each request of the journal: the steps of a run, or 0."""
     sizes, write_back = [], both.one.meta.sender.write_back
 
     def noted(request: pb.Request) -> asyncio.Future[pb.Response]:
-        sizes.append(len(request.create_files.files))
+        sizes.append(len(request.run.steps))
         return write_back(request)
 
     monkeypatch.setattr(both.one.meta.sender, "write_back", noted)
@@ -55,6 +55,11 @@ async def begin(both: Scene, name: str, data: bytes = PACKED) -> tuple[int, int]
     attr, opened = await both.one.fs.io.create(*await both.one.place(f"d/{name}"), 0o600, 0, os.O_RDWR, USER)
     await write(both.one.fs, attr.ino, opened.fh, 0, data)
     return attr.ino, opened.fh
+
+
+async def link(both: Scene, name: str) -> None:
+    """Make a change of names that cannot be a step."""
+    await both.one.fs.names.link((await both.one.find("d/first")).ino, *await both.one.place(f"d/{name}"), USER)
 
 
 def shown(attr: Attr) -> object:
@@ -73,6 +78,20 @@ async def test_interleaved_files_are_one_batch_and_arrive_as_programs_saw_them(b
     assert {name: shown(await both.two.find(f"d/{name}")) for name in files} == seen
     assert {name: await both.two.read(f"d/{name}") for name in files} == files
     assert sent == [4]
+
+
+async def test_changes_of_names_are_one_run_and_arrive_as_programs_saw_them(both: Scene, sent: list[int]) -> None:
+    one = both.one
+    for name in ("d/a", "d/a/b", "d/c"):
+        await one.mkdir(name)
+    await one.write("d/a/b/new", PACKED)
+    await one.rename("d/a/b/new", "d/a/b/done")
+    await one.rename("d/a", "d/z")
+    await one.unlink("d/first")
+    await one.fs.names.rmdir(*await one.place("d/c"), USER)
+    seen = {path: shown(await one.find(path)) for path in ("d", "d/z", "d/z/b", "d/z/b/done")}
+    assert {path: shown(await both.two.find(path)) for path in seen} == seen
+    assert (both.at_server("d"), sent) == ([b"z"], [8])
 
 
 async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,18 +114,18 @@ async def test_a_batch_grows_while_files_keep_coming(both: Scene, sent: list[int
     assert sent == [3]
 
 
-@pytest.mark.parametrize("between", ["nothing", "fsync", "unlink", "a larger file", "a paused packer"])
+@pytest.mark.parametrize("between", ["nothing", "fsync", "link", "a larger file", "a paused packer"])
 async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batcher, "BURST_FILES", 3)
-    monkeypatch.setattr(batch, "FILES_MAX", 2)  # a burst outlasts its batches
+    monkeypatch.setattr(batch, "STEPS_MAX", 2)  # a burst outlasts its batches
     monkeypatch.setattr(packer.Packer, "is_paused", between == "a paused packer")
     files = {f"f{n}": bytes([n]) * size for n, size in enumerate([4096, 4096, 4096, 4096, 1024, 1025])}
     for name, data in files.items():
         await close(both.one.fs, *await begin(both, name, data))
         if name == "f2" and between == "fsync":
             await both.one.sync()
-        elif name == "f2" and between == "unlink":
-            await both.one.unlink("d/first")
+        elif name == "f2" and between == "link":
+            await link(both, "second")
         elif name == "f2" and between == "a larger file":
             await close(both.one.fs, *await begin(both, "large"))
     assert {name: await both.two.read(f"d/{name}") for name in files} == files
@@ -114,7 +133,7 @@ async def test_only_a_burst_of_small_files_goes_to_packs(both: Scene, between: s
     assert [name for name, data in files.items() if data not in inline] == (["f3", "f5"] if between == "nothing" else [])
 
 
-@pytest.mark.parametrize("cause", ["mkdir", "fsync", "time", "a close of a duplicate"])
+@pytest.mark.parametrize("cause", ["link", "fsync", "time", "a close of a duplicate"])
 async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if cause != "fsync":
         monkeypatch.setattr(batcher, "WRITE_BACK_S", 0.001)
@@ -124,7 +143,7 @@ async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str,
     if cause == "a close of a duplicate":  # as a shell does for `> f`
         assert fs.io.flush(ino, fh, 0) is None
     if cause != "time":
-        await (both.one.sync() if cause == "fsync" else both.one.mkdir("d/other"))
+        await (both.one.sync() if cause == "fsync" else link(both, "other"))
     await until(lambda: b"f" in both.at_server("d"))
     await write(fs, ino, fh, 0, PACKED)
     await close(fs, ino, fh)
@@ -133,7 +152,8 @@ async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str,
 
 async def test_creates_go_on_after_a_refused_change_has_waited(both: Scene, sent: list[int]) -> None:
     opened = await begin(both, "a")
-    refused = both.one.meta.router.change(pb.Request(mkdir=pb.MkDir(parent=(await both.one.find("d")).ino, name=b"first")))
+    again = pb.Link(ino=(await both.one.find("d/first")).ino, parent=(await both.one.find("d")).ino, name=b"first")
+    refused = both.one.meta.router.change(pb.Request(link=again))
     await close(both.one.fs, *opened)
     with pytest.raises(FsError, match="exists"):
         await refused
@@ -147,11 +167,11 @@ async def test_a_thread_waits_for_its_own_open_file_only_once(both: Scene, monke
     for name, wait_s in (("a", 0.001), ("b", 3600)):
         monkeypatch.setattr(batcher, "WRITE_BACK_S", wait_s)
         opened = await begin(both, name)
-        await asyncio.wait_for(both.one.mkdir(f"d/{name}.d"), 30)
+        await asyncio.wait_for(link(both, f"{name}.link"), 30)
         await close(both.one.fs, *opened)
 
 
-@pytest.mark.parametrize("disturbance", ["none", "fsync", "renames"])
+@pytest.mark.parametrize("disturbance", ["none", "fsync", "renames", "links"])
 async def test_busy_threads_do_not_keep_splitting_files(
     both: Scene, sent: list[int], disturbance: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,12 +187,14 @@ async def test_busy_threads_do_not_keep_splitting_files(
                 await both.one.sync()
             elif disturbance == "renames":
                 await both.one.rename(f"d/{thread}-{n}", f"d/{thread}-{n}.done")
+            elif disturbance == "links" and n < 3:
+                await link(both, f"{thread}-{n}.link")
 
-    monkeypatch.setattr(batch, "FILES_MAX", 20)
+    monkeypatch.setattr(batch, "STEPS_MAX", 20)
     await asyncio.gather(*map(work, range(8)))
     await both.one.sync()
-    assert sum(sent) == 96
-    assert sent.count(0) <= {"none": 0, "fsync": 16, "renames": 96}[disturbance]
+    assert sum(sent) == (192 if disturbance == "renames" else 96)
+    assert sent.count(0) <= {"none": 0, "fsync": 16, "renames": 1, "links": 24}[disturbance]
 
 
 async def test_a_refused_batch_costs_only_the_file_that_conflicts(both: Scene) -> None:

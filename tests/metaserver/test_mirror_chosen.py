@@ -231,8 +231,8 @@ def test_a_batch_brings_the_slices_of_its_chosen_files() -> None:
     first = site.world.do(e.AllocateIds(e.INODE_IDS, 3)).first
     places = enumerate(zip((site.world.root, site.chosen, site.chosen), NAMES, strict=True))
     files = [
-        e.NewFile(parent, 0o644, 0, None, None, None, name, first + at, 0, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))
+        e.CreateFile(parent, name, 0o644, 0, ROOT, first + at, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))
         for at, (parent, name) in places
     ]
-    site.record(e.CreateFiles(tuple(files), ROOT))
+    site.record(e.Run(tuple(files), (0, 0, 0)))
     assert site.copying.arrived(site.position).slices == [8, 9]

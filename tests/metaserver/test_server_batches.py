@@ -1,4 +1,4 @@
-"""CreateFiles behind real streams: everything that follows single changes follows each file of a batch."""
+"""Runs behind real streams: everything that follows single changes follows each step."""
 
 from __future__ import annotations
 
@@ -13,22 +13,23 @@ from test_server_leases import scene
 from keelfs.core import entry as ops
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
+from tests.run_messages import files_of, run_of_files
 
 
-async def batch(peer: Peer, *parents: int, **fields: Any) -> pb.CreateFiles:
+async def batch(peer: Peer, *parents: int, **fields: Any) -> pb.Run:
     """A file `new` in each directory. They share a pack."""
     ino = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=len(parents)))).first
     pack = (await peer.change(allocate_ids=pb.AllocateIds(kind=ops.SLICE_IDS, count=1))).first
-    made = pb.CreateFiles()
+    made = pb.Run()
     for at, parent in enumerate(parents):
         data = pb.NewSlice(slice=pack, size=9, off=3 * at, len=3, joins=at > 0)
-        made.files.add(parent=parent, name=b"new", ino=ino + at, mode=0o644, data=data, **fields)
+        made.steps.add(create_file=pb.CreateFile(parent=parent, name=b"new", ino=ino + at, mode=0o644, data=data, **fields))
     return made
 
 
-async def journaled(peer: Peer, files: pb.CreateFiles) -> pb.Response:
+async def journaled(peer: Peer, files: pb.Run) -> pb.Response:
     peer.seq += 1
-    (answer,) = await peer.ask([pb.Request(seq=peer.seq, at_ns=time.time_ns(), create_files=files)])
+    (answer,) = await peer.ask([pb.Request(seq=peer.seq, at_ns=time.time_ns(), run=files)])
     return answer
 
 
@@ -36,9 +37,9 @@ async def test_other_mounts_hear_of_each_name_that_no_lease_covers(tmp_path: Pat
     async with scene(tmp_path) as one:
         assert (await one.theirs.lookup(b"new", one.other)).errno == errno.ENOENT
         files = await batch(one.mine, one.other, one.leased)
-        assert ino_of(await journaled(one.mine, files)) == files.files[1].ino
+        assert ino_of(await journaled(one.mine, files)) == files_of(files)[1].ino
         await one.theirs.until(lambda: any(b"new" in note.SerializeToString() for note in one.theirs.notes))
-        assert ino_of(await one.theirs.lookup(b"new", one.other)) == files.files[0].ino
+        assert ino_of(await one.theirs.lookup(b"new", one.other)) == files_of(files)[0].ino
 
 
 async def test_the_author_hears_of_changes_in_each_directory_of_its_batch(tmp_path: Path) -> None:
@@ -52,16 +53,16 @@ async def test_a_batch_recalls_the_lease_on_any_of_its_directories(tmp_path: Pat
     async with scene(tmp_path) as one:
         files = await batch(one.theirs, one.other, one.leased, one.theirs.root)
         assert (await journaled(one.theirs, files)).errno == errno.EAGAIN
-        assert (await one.theirs.change(create_files=files)).count == 3
+        assert ino_of(await one.theirs.change(run=files)) == files_of(files)[2].ino
         assert one.mine.recalled == [one.leased]
 
 
 async def test_the_changelog_shows_each_file_with_its_path_and_a_position_of_its_own(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         files = await batch(one.mine, one.other, one.leased)
-        files.files[1].chmod = 0o600
+        files_of(files)[1].chmod = 0o600
         assert not (await journaled(one.mine, files)).errno
-        assert not (await one.mine.change(seq=one.mine.seq, create_files=files)).errno
+        assert not (await one.mine.change(seq=one.mine.seq, run=files)).errno
         assert (await journaled(one.mine, files)).errno
         async with channel(one.harness.admin, None) as admin:
             watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True, done=True))
@@ -78,12 +79,68 @@ async def test_the_changelog_shows_each_file_with_its_path_and_a_position_of_its
 async def test_a_batch_that_is_too_large_or_names_snapshots_is_refused(tmp_path: Path) -> None:
     async with scene(tmp_path) as one:
         peer = one.theirs
-        for files in ([pb.NewFile()] * 257, [pb.NewFile(name=bytes(2 << 20))]):
-            assert (await peer.change(create_files=pb.CreateFiles(files=files))).errno == errno.E2BIG
+        for files in ([pb.CreateFile()] * 257, [pb.CreateFile(name=bytes(2 << 20))]):
+            assert (await peer.change(run=run_of_files(files))).errno == errno.E2BIG
         padded = await batch(peer, one.other)
-        padded.files[0].data.data = bytes(9)
-        assert (await peer.change(create_files=padded)).errno == errno.EINVAL
+        files_of(padded)[0].data.data = bytes(9)
+        assert (await peer.change(run=padded)).errno == errno.EINVAL
         assert not (await peer.change(create_snapshot=pb.CreateSnapshot(ino=one.other, name=b"s"))).errno
         hiding = await batch(peer, one.other)
-        hiding.files[0].name = b".snapshots"
-        assert (await peer.change(create_files=hiding)).errno == errno.EEXIST
+        files_of(hiding)[0].name = b".snapshots"
+        assert (await peer.change(run=hiding)).errno == errno.EEXIST
+
+
+def names(parent: int, ino: int) -> pb.Run:
+    """Makes the directory `ino`, renames it, and leaves nothing else."""
+    steps = [
+        {"mkdir": pb.MkDir(parent=parent, name=b"d", mode=0o755, ino=ino)},
+        {"mkdir": pb.MkDir(parent=ino, name=b"e", mode=0o755, ino=ino + 1)},
+        {"symlink": pb.SymLink(parent=ino + 1, name=b"s", target=b"t", ino=ino + 2)},
+        {"rename": pb.Rename(parent=ino + 1, name=b"s", parent2=ino + 1, name2=b"s")},
+        {"unlink": pb.Unlink(parent=ino + 1, name=b"s")},
+        {"rmdir": pb.RmDir(parent=ino, name=b"e")},
+        {"rename": pb.Rename(parent=parent, name=b"d", parent2=parent, name2=b"kept")},
+    ]
+    return pb.Run(steps=steps)
+
+
+async def test_the_changelog_shows_each_step_and_leases_follow_new_directories(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first
+        assert not (await journaled(one.mine, names(one.leased, ino))).errno
+        leases = one.harness.server.leader_state.leases
+        assert [leases.get(ino + n) is not None for n in range(2)] == [True, False]
+        async with channel(one.harness.admin, None) as admin:
+            watch = changelog_pb2_grpc.ChangelogStub(admin).Watch(changelog_pb2.WatchRequest(once=True))
+            changes = [change async for told in watch for change in told.changes if change.ino >= ino][-7:]
+    assert [(change.op, change.ino - ino, change.path, change.unchanged) for change in changes] == [
+        ("mkdir", 0, b"/leased/d", False),
+        ("mkdir", 1, b"/leased/d/e", False),
+        ("symlink", 2, b"/leased/d/e/s", False),
+        ("rename", 2, b"/leased/d/e/s", False),  # it changes nothing, but its file is new in this entry
+        ("unlink", 2, b"/leased/d/e/s", False),
+        ("rmdir", 1, b"/leased/d/e", False),
+        ("rename", 0, b"/leased/d", False),
+    ]
+
+
+async def test_other_mounts_hear_of_every_step_before_the_run_is_answered(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        assert (await one.theirs.lookup(b"kept", one.other)).errno == errno.ENOENT
+        ino = (await one.mine.change(allocate_ids=pb.AllocateIds(kind=ops.INODE_IDS, count=3))).first
+        assert ino_of(await one.mine.change(run=names(one.other, ino))) == ino
+        assert one.harness.server.leader_state.leases.get(ino) is None
+        await one.theirs.until(lambda: any(b"kept" in note.SerializeToString() for note in one.theirs.notes))
+
+
+async def test_only_steps_that_stay_in_one_directory_are_allowed(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        for step in (
+            {},
+            {"getattr": pb.GetAttr(ino=one.other)},
+            {"create": pb.Create(parent=one.other, name=b"opened")},
+            {"run": await batch(one.theirs, one.other)},
+            {"rename": pb.Rename(parent=one.theirs.root, name=b"other", parent2=one.leased, name2=b"other")},
+        ):
+            answer = await one.theirs.change(run=pb.Run(steps=[step]))
+            assert (answer.errno, "cannot be a step" in answer.detail) == (errno.EINVAL, True)

@@ -210,7 +210,7 @@ def test_the_log_keeps_the_credentials_and_the_owner_check_of_a_service_operatio
 
 def test_every_message_has_an_operation():
     sent = {field.name for field in meta_pb2.Request.DESCRIPTOR.oneofs_by_name["op"].fields} - {*QUERIES, "await_acknowledged"}
-    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_files", "compact_chunk", "repack"}
+    assert sent == set(wire.CHANGES) == set(OPS) | {"commit_slices", "create_file", "run", "compact_chunk", "repack"}
     assert {field.name for field in raft_pb2.Item.DESCRIPTOR.oneofs_by_name["op"].fields} == {"client", *log_format.READERS}
     of_clients = {type(row.decode(getattr(meta_pb2.Request(), kind))) for kind, row in wire.CHANGES.items()}
     of_service = {OPERATIONS[kind] for kind in log_format.READERS}

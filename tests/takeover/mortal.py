@@ -50,7 +50,7 @@ def main() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def spoil(sender: RequestSender, request: Any) -> None:
-        for file in request.create_files.files:
+        for file in [step.create_file for step in request.run.steps]:
             if file.name == REFUSED.encode():
                 file.name = b""
 

@@ -4,8 +4,8 @@ A batch is sealed when its files are closed and it is full, idle or GROW_S old. 
 a barrier, or AGE_MAX_S seals it. A file that is open then is *split*: its data follows its create, so its `close` waits for the
 service (invariant L8). That costs a round trip and an upload. Three rules keep splits rare:
 
-- When the batch is full, creates wait until it is sealed.
-- A mkdir or a rename lets other threads close their files first.
+- When the batch is full, new steps wait until it is sealed.
+- A link, or a rename to another directory, cannot be a step. It lets other threads close their files first.
 - The commit of a split file seals the next batch, and may split further files. Creates then wait until it is answered.
 """
 
@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from keelfs.client.lease.batch import Batch
+from keelfs.client.lease.batch import Batch, begins_batch
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.session.sender import WRITE_BACK_S
 from keelfs.protos import meta_pb2 as pb
@@ -50,10 +50,10 @@ class Batcher:
 
     # --- before a change ---
 
-    def before_create(self) -> asyncio.Future[None] | None:
-        """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
+    def before_step(self) -> asyncio.Future[None] | None:
+        """What a step has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
         if self.batch is None or (self._sealed is None and not self.batch.is_full):
-            return self._reached(self._splitting_commit)
+            return self._reached(self._splitting_commit) if self._splitting_commit else None
         return asyncio.shield(self._stop_creates(self.batch))
 
     def before_name_change(self, named: list[int]) -> Awaitable[None] | None:
@@ -98,7 +98,7 @@ class Batcher:
                 if batch is not None and batch.open_files - {ino}:
                     self._splitting_commit = version
             self.seal()
-            if kind != "create" or not self._link.attachment.terms.read_write:
+            if not begins_batch(request, kind) or not self._link.attachment.terms.read_write:
                 return None
             batch = Batch(version, self._loop.time())
             if may_begin and batch.take(request, kind, attr):
@@ -107,6 +107,13 @@ class Batcher:
         if kind == "create":
             self._late_commits[request.create.ino] = 0
         return self.batch
+
+    def seal_if_grown(self) -> None:
+        """Seal the batch if it is full or GROW_S old, and its files are closed. The journal must have all its changes."""
+        batch = self.batch
+        if batch is not None and not batch.open_files and (batch.is_full or self._loop.time() >= batch.began_s + GROW_S):
+            self.seal(ends_burst=False)
+            self._link.sender.flush()
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
         """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
@@ -128,9 +135,8 @@ class Batcher:
             return
         if self._all_closed is not None:
             _wake(self._all_closed)
-        elif batch.is_full or self._loop.time() >= batch.began_s + GROW_S:
-            self.seal(ends_burst=False)
-            self._link.sender.flush()
+        else:
+            self.seal_if_grown()
 
     # --- sealing ---
 

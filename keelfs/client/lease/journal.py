@@ -4,7 +4,7 @@ The service gets all changes of a mount in the order in which the mount made the
 for the requests that it has: it sends them again after a lost connection, and they are applied exactly once. A commit whose
 pack is not stored yet cannot go to the session. It waits in a queue here, and so does every later change.
 
-New files wait in the queue too, until batcher.py seals their batch. They then go as one request.
+Changes of names wait in the queue too, until batcher.py seals their batch. They then go as one request.
 
 Each change names the unanswered one before it, so the service applies nothing after a change that it has refused. When all
 these have come back, replay.py sends them and the queue one by one.
@@ -143,6 +143,8 @@ class Journal:
         if pack is not None and pack is not self._filling:
             self._filling, self._filling_since = pack, version if batch is None else batch.first
         self._queue.append(change)
+        if batch is not None:
+            self.batcher.seal_if_grown()
 
     def adopt(self, request: pb.Request, parts: list[Made], answer: _Answer | None) -> None:
         """Add changes that another process has applied locally: one, or those of a batch. With an `answer`, the session has
@@ -223,12 +225,12 @@ class Journal:
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
         """As one request if possible. A new grant may allow no batches, and spilled data may be too much for one."""
         request = batch.request() if batch is not None and self._link.attachment.terms.read_write else None
-        if request is None:
+        if batch is None or request is None:
             for change in changes:
                 self._ship(change.request, [change])
         else:
             # Unlike a create, a batch opens nothing. If the lease is revoked, the service must still keep the open files.
-            if opened := [file.ino for file in request.create_files.files if self._link.session.is_open(file.ino)]:
+            if opened := list(filter(self._link.session.is_open, batch.files)):
                 self._sender.send_frame(pb.ClientFrame(opened=opened))
             self.on_batch([change.request for change in changes])
             self._ship(request, changes)

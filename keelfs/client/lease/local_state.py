@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from keelfs.client.lease.local_store import LocalStore
-from keelfs.client.lease.new_files import NewFiles
 from keelfs.client.lease.partial_directories import PartialDirectories
 from keelfs.core import codec, entry, footprint, keys
 from keelfs.core.context import Context
@@ -27,13 +26,13 @@ from keelfs.core.inode import acl_store
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import LEASED_LEVELS, Inode, StateSettings
 from keelfs.core.operations import OPERATIONS, function
-from keelfs.core.ops import rename
 from keelfs.core.space.accounting import UsageAccounting
 from keelfs.core.space.budgets import Stage
 from keelfs.core.space.removals import Removals
 from keelfs.core.tree import directory, inode_removal
+from keelfs.core.tree.inode_creation import Template
+from keelfs.core.tree.open_run import OpenRun, RunOfOne
 from keelfs.core.txn import WriteTxn
-from keelfs.protocol.wire import accept
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
@@ -51,8 +50,11 @@ _ANY_SESSION: Final = 1  # not 0, which is the service
 
 #: The operations of a mount. Not machine.OPS, because a mount should not load what repairs and loads volumes.
 _APPLY: Final[dict[type, Callable[[WriteTxn, Context, Any], Result]]] = {
-    op: function(op.declared.rules) for kind, op in OPERATIONS.items() if kind in footprint.JOURNALED or op is entry.NoteReads
+    op: function(op.declared.rules)
+    for kind, op in OPERATIONS.items()
+    if (kind in footprint.JOURNALED and op not in (entry.Run, entry.CreateFile)) or op is entry.NoteReads
 }
+_STEPS: Final = {op: rules.step for op, rules in _APPLY.items() if isinstance(rules, RunOfOne)}
 
 
 def _alone(directory: int) -> list[int]:
@@ -116,6 +118,23 @@ class _Unlimited(UsageAccounting):
     def close_tree(self, inode: Inode) -> None: ...
 
 
+class _LocalRun(OpenRun):
+    """The run that the mount extends. It takes its numbers from its own ranges, and charges nothing."""
+
+    txn: LocalStore
+
+    def read(self, ino: int) -> Inode:
+        return self.txn.inode(ino)
+
+    def store(self, inode: Inode) -> None:
+        self.txn.put_inode(inode)
+
+    def take_number(self, wanted: int) -> int:
+        return wanted
+
+    def charge(self, template: Template, inode: Inode) -> None: ...
+
+
 class LocalState:
     """`directories`: the leased ones, least recently changed first, each with the innermost limit that applies (Lease.limit).
     `levels`: how many levels the mount may add below each; the service has room for them. `inodes`: everything that is here.
@@ -134,9 +153,9 @@ class LocalState:
         self.has_limits = False  # False: no directory is under a limit
         self.owners: set[int] | None = None
         self.contents_max = CONTENTS_MAX
-        self._new_files = NewFiles(self.store)
-        self._volume = self._inline_bytes = 0
+        self._volume = 0
         self._accounting = _Unlimited(StateSettings(0, 0, 0), _alone)
+        self._run = _LocalRun(self.store, self._context(0))
         self._contents: deque[tuple[int, int]] = deque()  # inline slices and their sizes, oldest first
         self._contents_bytes = 0
 
@@ -183,9 +202,9 @@ class LocalState:
         """Add the records of a lease (metaserver/lease/records.py). `inline_bytes`, `acl`: the volume's settings."""
         self._load_records(lease.ino, dict(zip(lease.keys, lease.values, strict=True)))
         settings = StateSettings(0, 0, inline_bytes, acl)
-        self._volume, self._inline_bytes = self.inode(lease.ino).volume, inline_bytes
-        self._new_files = NewFiles(self.store)  # the settings may have changed
+        self._volume = self.inode(lease.ino).volume
         self._accounting = _Unlimited(settings, _alone)
+        self._begin_run()  # the settings may have changed
         self.store.put(keys.ledger(self._volume), codec.encode_ledger_of(0, 0, settings))
         # The service may have removed our last directory, and released the owners. This lease can overtake that answer.
         self.owners = set() if lease.limits_owners else None
@@ -229,6 +248,7 @@ class LocalState:
             number and acl_store.use(self.store, inode.volume, codec.decode_acl(records[keys.acl(number)]).value)
             for number in (inode.acl, inode.default_acl)
         ]
+        self._run.close(inode.ino)
         version, data_version = inode.version << VERSION_SHIFT, inode.data_version << VERSION_SHIFT
         loaded = inode._replace(version=version, data_version=data_version, acl=acl, default_acl=default_acl)
         directory.store(self.store, loaded)
@@ -243,7 +263,7 @@ class LocalState:
             if not self.directories:
                 self.owners = None
             self.partial.end(ino)
-            self._new_files.forget(ino)
+            self._run.close(ino)
             dropped += self._drop_entries(ino, store.scan(keys.listings(ino)))
         inode = self.inode(ino)
         if inode.is_dir and inode.nlink and not inode.parent:
@@ -280,7 +300,7 @@ class LocalState:
     def clear(self) -> None:
         """Forget everything."""
         self.store = LocalStore()
-        self._new_files = NewFiles(self.store)
+        self._begin_run()
         self.directories.clear()
         self.owners = None
         self.levels.clear()
@@ -296,50 +316,42 @@ class LocalState:
         """Execute an operation whose whole footprint is here. Raises FsError if it is refused; then nothing has changed. An
         inode that has lost its last name stays until the caller drops it."""
         self.version += 1
+        ctx = self._context(now_ns)
         if type(op) is entry.Rename and op.parent != op.parent2:
-            result = self._move(op, now_ns)
+            result = self._move(ctx, op)
+        elif (step := _STEPS.get(type(op))) is not None:
+            self._run.ctx = ctx
+            result = step(self._run, op)
+            self._run.flush()
         else:
-            result = _APPLY[type(op)](self.store, self._context(now_ns), op)
+            result = _APPLY[type(op)](self.store, ctx, op)
+            if (changed := result.parent or result.inode) is None:
+                self._begin_run()
+            else:
+                self._run.close(changed.ino)
         if result.parent is not None and result.inode is not None:
-            self._named(result.inode.ino, result.parent.ino, op.name2 if type(op) is entry.Rename else getattr(op, "name", b""))
-            if type(op) is entry.Create:
-                self._new_files.learn(op, result)
-            elif type(op) is entry.MkDir:
-                self.directories[result.inode.ino] = self.directories[result.parent.ino]
-                self.levels[result.inode.ino] = self.levels[result.parent.ino] - 1
+            ino, parent = result.inode.ino, result.parent.ino
+            self.inodes.add(ino)
+            self.names[ino] = op.name2 if type(op) is entry.Rename else getattr(op, "name", b"")
+            self.directories[parent] = limit = self.directories.pop(parent)
+            if type(op) is entry.MkDir:
+                self.directories[ino], self.levels[ino] = limit, self.levels[parent] - 1
         elif type(op) is entry.CommitSlices:
             for piece in op.slices:
                 if piece.data:
                     self._count_contents(piece.slice, piece.size)
         return result
 
-    def change(self, request: pb.Request, kind: str, now_ns: int) -> Result:
-        """`apply` for a request, by a short path if there is one."""
-        if kind == "create":
-            create = request.create
-            if (result := self._new_files.create(create, now_ns, self.version + 1)) is not None:
-                self.version += 1
-                self._named(create.ino, create.parent, create.name)
-                return result
-        elif kind == "commit_slices":
-            commit = request.commit_slices
-            if (result := self._new_files.first_commit(commit, self._inline_bytes, now_ns, self.version + 1)) is not None:
-                self.version += 1
-                piece = commit.slices[0]
-                self._count_contents(piece.slice, piece.size)
-                return result
-        return self.apply(accept(request, kind), now_ns)
+    def _begin_run(self) -> None:
+        self._run = _LocalRun(self.store, self._context(0))
 
-    def _named(self, ino: int, parent: int, name: bytes) -> None:
-        self.inodes.add(ino)
-        self.names[ino] = name
-        self.directories[parent] = self.directories.pop(parent)
-
-    def _move(self, op: entry.Rename, now_ns: int) -> Result:
-        """Before the core moves a directory, it looks at those above to rule out a cycle. Both parents have the same leased
-        top then, so nothing above that matters."""
+    def _move(self, ctx: Context, op: entry.Rename) -> Result:
+        """Rename to another directory, in a run of its own. Before the core moves a directory, it looks at those above to rule
+        out a cycle. Both parents have the same leased top then, so nothing above that matters."""
         accounting = _Unlimited(self._accounting.settings(self._volume), self.above)
-        result = rename.apply(self.store, self._context(now_ns)._replace(accounting=accounting), op)
+        result = _APPLY[entry.Rename](self.store, ctx._replace(accounting=accounting), op)
+        for changed in filter(None, (result.parent, result.parent2, result.inode, result.other)):
+            self._run.close(changed.ino)
         for moved in (result.inode, result.other):
             if moved is not None and moved.ino in self.levels and moved.parent:
                 self.levels[moved.ino] = min(self.levels[moved.ino], self.levels[moved.parent] - 1)

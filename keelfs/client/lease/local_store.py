@@ -53,12 +53,11 @@ class LocalStore:
         """Raises CorruptState if it is missing."""
         return self._unencoded.get(keys.inode(ino)) or load_known(self, ino)
 
-    def put_inode(self, fields: list[int]) -> Inode:
+    def put_inode(self, inode: Inode) -> None:
         """Store an inode without encoding it."""
-        key = keys.inode(fields[0])
+        key = keys.inode(inode.ino)
         self._values.pop(key, None)
-        inode = self._unencoded[key] = Inode._make(fields)
-        return inode
+        self._unencoded[key] = inode
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         group = self._groups.get(prefix[:_GROUP], ())

@@ -20,6 +20,7 @@ from keelfs.base.errors import FsError, Refusal
 from keelfs.base.log import get_logger
 from keelfs.client.attr import Attr
 from keelfs.client.lease import local_reads
+from keelfs.client.lease.batch import begins_batch
 from keelfs.client.lease.held_directories import HeldDirectories
 from keelfs.client.lease.link import SessionLink
 from keelfs.client.lease.packer import Packer
@@ -33,7 +34,7 @@ from keelfs.core.inode.inode_flags import TRASH
 from keelfs.core.model import SPILL_MAX, Ino
 from keelfs.core.operations import changes_that, changes_with
 from keelfs.core.snapshots import namespace
-from keelfs.protocol.wire import encode_success
+from keelfs.protocol.wire import accept, encode_success
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import VERSION_SHIFT
 
@@ -293,8 +294,8 @@ class Router:
     def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """None: the state machine has failed."""
         turn: Awaitable[None] | None = None
-        if kind == "create":
-            turn = self.journal.batcher.before_create()
+        if begins_batch(request, kind):
+            turn = self.journal.batcher.before_step()
         elif footprint.FIELDS[kind].parents:
             turn = self.journal.batcher.before_name_change(named)
         if turn is not None:
@@ -326,7 +327,7 @@ class Router:
         parts = self._admit(request.commit_slices) if kind == "commit_slices" else None
         before = footprint.replaced(state.store, kind, getattr(request, kind)) if kind in footprint.REPLACING else b""
         now_ns = self._link.time.now_ns()
-        result = state.change(request, kind, now_ns)
+        result = state.apply(accept(request, kind), now_ns)
 
         # The leader must use the time that programs have seen here. If the change arrives after the lease has ended,
         # `seen`, `before` and `found` let the leader detect a conflict with another mount.
@@ -344,7 +345,7 @@ class Router:
 
         pack = None if parts is None or packer is None else packer.add(request.commit_slices, parts, state.has_contents)
         if self.on_change is not None:
-            self.on_change(request, response, pack is not None or kind == "create" or self.journal.is_queueing)
+            self.on_change(request, response, pack is not None or begins_batch(request, kind) or self.journal.is_queueing)
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
         self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack)
         self.held.trim()

@@ -240,7 +240,7 @@ def follow(
                 halted = f"the changes of source index {index} differ from those at the source"
             if kind in _OF_OWNERS:
                 fence = succession.fence(buffer)
-            yield Result(count=1, mirrored=tuple(mirrored))
+            yield Result(count=1, parts=tuple(mirrored))
     buffer.commit()
     if index != at.index:
         txn.put(keys.MIRROR, encode(at._replace(index=index, digest=digest, now_ns=now_ns, halted=halted)))

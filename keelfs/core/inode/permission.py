@@ -76,21 +76,20 @@ def require_root(cred: Cred, what: str) -> None:
         raise FsError(errno.EPERM, f"{what} needs root")
 
 
-def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred) -> None:
-    """Check that the caller may remove a name from a directory. This needs write permission; in a sticky directory also
-    ownership of the directory or the inode. Nobody may remove names from an append-only directory, or names of immutable or
-    append-only inodes. A junction is EBUSY."""
-    if directory.flags or victim.flags:
+def require_removal(txn: ReadTxn, directory: Inode, victim: Inode, cred: Cred, *, may_write: bool = False) -> None:
+    """Check that the caller may remove a name from a directory. This needs write permission, unless that is known
+    (`may_write`); in a sticky directory also ownership of the directory or the inode. Nobody may remove names from an
+    append-only directory, or names of immutable or append-only inodes. A junction is EBUSY."""
+    if directory.flags:
         require_mutable(directory)
+    if cred.enforce and not may_write:
         require(txn, directory, WRITE | EXEC, cred)
-        if directory.flags & APPEND:
-            require_free(directory)
+    if directory.flags & APPEND:
+        require_free(directory)
+    if victim.flags:
         require_no_junction(victim)
         require_free(victim)
-    if not cred.enforce:
-        return
-    require(txn, directory, WRITE | EXEC, cred)
-    if directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
+    if cred.enforce and directory.mode & S_ISVTX and cred.uid not in (0, victim.uid, directory.uid):
         raise FsError(errno.EPERM, f"directory {directory.ino} is sticky and inode {victim.ino} is another's")
 
 

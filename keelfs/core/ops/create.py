@@ -7,53 +7,53 @@ import stat
 from typing import Final
 
 from keelfs.core import keys
-from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Create, MkDir, MkNod, Result, SymLink, TmpFile
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import require_root
 from keelfs.core.model import SYMLINK_MAX, Dentry, Inode
 from keelfs.core.naming import MAKE, OPEN, require_name
-from keelfs.core.tree import directory, inode_creation
-from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.tree import directory, inode_creation, orphan_mark
+from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
 
 _DEVICES: Final = (stat.S_IFCHR, stat.S_IFBLK)
 _WHITEOUT: Final = (stat.S_IFCHR, 0)
 _OTHERS: Final = (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK)
 
 
-def create(txn: WriteTxn, ctx: Context, op: Create) -> Result:
+@RunOfOne
+def create(run: OpenRun, op: Create) -> Result:
     """Create a regular file, or return the existing one for open(O_CREAT) (`existed`). An existing directory is EISDIR, an
     existing symbolic link ELOOP (callers that follow links do so before). An existing file of any other type is the result."""
-    cred, name = op.cred, op.name
-    parent = directory.enter(txn, ctx, op.parent, cred)
-    require_name(name, OPEN)
-    entry = directory.find(txn, op.parent, name)
+    place = run.enter(op.parent, op.cred)
+    require_name(op.name, OPEN)
+    entry = directory.find(run.txn, op.parent, op.name)
     if entry is not None:
-        return _existing(txn, parent, entry, op.exclusive)
-    directory.require_writable(txn, ctx.accounting.above, parent, cred)
-    created = inode_creation.prepare(txn, ctx, parent, name, 0o100000 | op.mode & 0o7777, cred, op.ino, umask=op.umask)
-    return inode_creation.write(txn, ctx, created)
+        return _existing(run, place, entry, op.exclusive)
+    run.require_writable(place)
+    return run.make(place, run.template(place, 0o100000 | op.mode & 0o7777, op.umask), op.name, op.ino)
 
 
-def _existing(txn: ReadTxn, parent: Inode, entry: Dentry, exclusive: bool) -> Result:
+def _existing(run: OpenRun, place: OpenDirectory, entry: Dentry, exclusive: bool) -> Result:
     if exclusive:
-        raise FsError(errno.EEXIST, f"the name exists in directory {parent.ino}")
-    inode = load_known(txn, entry.ino)
+        raise FsError(errno.EEXIST, f"the name exists in directory {place.inode.ino}")
+    inode = run.load(entry.ino)
     if inode.is_dir:
         raise FsError(errno.EISDIR, f"inode {inode.ino} is a directory")
     if inode.is_symlink:
         raise FsError(errno.ELOOP, f"inode {inode.ino} is a symbolic link")
-    return Result(inode=inode, parent=parent, existed=True, first=entry.cookie)
+    return Result(inode=inode, parent=place.inode, existed=True, first=entry.cookie)
 
 
-def mkdir(txn: WriteTxn, ctx: Context, op: MkDir) -> Result:
-    """Only the permission and sticky bits of the mode are used; setgid is inherited from the parent."""
-    parent = _enter_free(txn, ctx, op)
-    created = inode_creation.prepare(txn, ctx, parent, op.name, 0o040000 | op.mode & 0o1777, op.cred, op.ino, umask=op.umask)
-    return inode_creation.write(txn, ctx, created)
+@RunOfOne
+def mkdir(run: OpenRun, op: MkDir) -> Result:
+    """Create a directory. It gets the permission and sticky bits of the mode, and inherits setgid from its parent."""
+    place = run.enter(op.parent, op.cred)
+    run.require_free(place, op.name, MAKE)
+    return run.make(place, run.template(place, 0o040000 | op.mode & 0o1777, op.umask), op.name, op.ino)
 
 
-def mknod(txn: WriteTxn, ctx: Context, op: MkNod) -> Result:
+@RunOfOne
+def mknod(run: OpenRun, op: MkNod) -> Result:
     """Create a regular file (type 0 as well), FIFO, socket or device. A directory is EPERM, any other type EINVAL. With
     enforce, only root creates devices. The exception is character device 0:0: it is not a device but overlayfs's mark for a
     removed name, and any user may create it, as in Linux."""
@@ -62,44 +62,42 @@ def mknod(txn: WriteTxn, ctx: Context, op: MkNod) -> Result:
         raise FsError(errno.EPERM, "mknod makes no directories")
     if kind not in _DEVICES and kind not in _OTHERS:
         raise FsError(errno.EINVAL, f"mode {op.mode:o} names no type that mknod makes")
-    parent = _enter_free(txn, ctx, op)
+    place = run.enter(op.parent, op.cred)
+    run.require_free(place, op.name, MAKE)
     if kind in _DEVICES and (kind, op.rdev) != _WHITEOUT:
         require_root(op.cred, "a device")
-    mode = kind | op.mode & 0o7777
-    rdev = op.rdev if kind in _DEVICES else 0
-    created = inode_creation.prepare(txn, ctx, parent, op.name, mode, op.cred, op.ino, umask=op.umask, rdev=rdev)
-    return inode_creation.write(txn, ctx, created)
+    template = run.template(place, kind | op.mode & 0o7777, op.umask, op.rdev if kind in _DEVICES else 0)
+    return run.make(place, template, op.name, op.ino)
 
 
-def symlink(txn: WriteTxn, ctx: Context, op: SymLink) -> Result:
-    """The target is 1 to 4095 bytes without NUL and need not exist."""
+@RunOfOne
+def symlink(run: OpenRun, op: SymLink) -> Result:
+    """Create a symbolic link. The target is 1 to 4095 bytes without NUL and need not exist."""
     if not op.target:
         raise FsError(errno.ENOENT, "the target is empty")
     if len(op.target) > SYMLINK_MAX:
         raise FsError(errno.ENAMETOOLONG, f"the target has {len(op.target)} bytes")
     if b"\0" in op.target:
         raise FsError(errno.EINVAL, "a target holds no NUL")
-    parent = _enter_free(txn, ctx, op)
-    created = inode_creation.prepare(txn, ctx, parent, op.name, 0o120777, op.cred, op.ino, size=len(op.target))
-    result = inode_creation.write(txn, ctx, created)
-    txn.put(keys.symlink(created.inode.ino), op.target)
+    place = run.enter(op.parent, op.cred)
+    run.require_free(place, op.name, MAKE)
+    result = run.make(place, run.template(place, 0o120777, size=len(op.target)), op.name, op.ino)
+    assert result.inode is not None
+    run.txn.put(keys.symlink(result.inode.ino), op.target)
     return result
 
 
-def _enter_free(txn: ReadTxn, ctx: Context, op: MkDir | MkNod | SymLink) -> Inode:
-    """The directory in which the operation creates a name that is free."""
-    parent = directory.enter(txn, ctx, op.parent, op.cred)
-    directory.require_free(txn, ctx.accounting.above, parent, op.name, MAKE, op.cred)
-    return parent
-
-
-def tmp_file(txn: WriteTxn, ctx: Context, op: TmpFile) -> Result:
+@RunOfOne
+def tmp_file(run: OpenRun, op: TmpFile) -> Result:
     """Create a regular file without a name (O_TMPFILE). Result: inode. Everything is as if the file were created in the
     directory, except that it gets no entry. It is an orphan from the start, kept as long as the session has it open. This is
     the only kind of orphan that `link` can give a name."""
-    parent = directory.enter(txn, ctx, op.parent, op.cred)
-    directory.require_writable(txn, ctx.accounting.above, parent, op.cred)
-    created = inode_creation.prepare(txn, ctx, parent, b"", 0o100000 | op.mode & 0o7777, op.cred, op.ino, umask=op.umask)
-    created = inode_creation.unnamed(created)
-    inode_creation.write(txn, ctx, created)
-    return Result(0, "", created.inode)
+    txn, accounting, place = run.txn, run.ctx.accounting, run.enter(op.parent, op.cred)
+    run.require_writable(place)
+    template = inode_creation.prepare(txn, run.ctx, place.inode, 0o100000 | op.mode & 0o7777, op.cred, op.umask, is_named=False)
+    inode = Inode._make(run.new_fields(place, template, op.ino))
+    run.store(inode)
+    txn.put(keys.orphan(inode.ino), orphan_mark.encode(accounting.above(op.parent), unnamed=True))
+    accounting.removals.abandon(inode, op.parent)
+    accounting.add_inode(inode)
+    return Result(0, "", inode)

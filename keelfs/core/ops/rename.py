@@ -18,16 +18,18 @@ from __future__ import annotations
 import errno
 from typing import Final, NamedTuple
 
-from keelfs.core.context import Context, load_known
+from keelfs.core.context import Context
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE, RENAME_WHITEOUT, Arrivals, Rename, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode.inode_flags import TRASHED
-from keelfs.core.inode.permission import WRITE, require, require_removal
+from keelfs.core.inode.permission import WRITE, require
 from keelfs.core.inode.usage import Cost
 from keelfs.core.model import DEPTH_MAX, LEASED_LEVELS, LINK_MAX, Dentry, Inode
 from keelfs.core.naming import MAKE, RENAME, refuse_dots, require_name
-from keelfs.core.tree import directory, inode_creation, trash
-from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.tree import directory, trash
+from keelfs.core.tree.inode_creation import Template
+from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
+from keelfs.core.txn import ReadTxn
 
 _DIR: Final = 4
 _CHARACTER_DEVICE: Final = 0o020000
@@ -37,77 +39,80 @@ _FLAGS: Final = (0, RENAME_NOREPLACE, RENAME_EXCHANGE, RENAME_WHITEOUT, RENAME_N
 class _Move(NamedTuple):
     """The directories (one object if they are the same), entries and inodes of a rename."""
 
-    source: Inode
-    target: Inode
+    source: OpenDirectory
+    target: OpenDirectory
     entry: Dentry
     inode: Inode
     there: Dentry | None
     victim: Inode | None
 
 
-def apply(txn: WriteTxn, ctx: Context, op: Rename) -> Result:
+@RunOfOne
+def apply(run: OpenRun, op: Rename) -> Result:
     if op.flags not in _FLAGS:
         raise FsError(errno.EINVAL, f"rename flags {op.flags:#x}")
-    move = _find(txn, ctx, op)
+    txn, ctx, move = run.txn, run.ctx, _find(run, op)
     source, target, _, inode, _, victim = move
     if victim is not None and victim.ino == inode.ino:
-        other_directory = None if source is target else target
-        return Result(0, "", inode, source, other_directory)
+        return Result(0, "", inode, source.inode, None if source is target else target.inode)
     exchange = op.flags == RENAME_EXCHANGE
-    _require_permission(txn, ctx, move, exchange, op)
-    _require_fit(txn, move, exchange)
+    _require_permission(run, move, exchange, op)
+    if source is not target:
+        _require_links(move, exchange)
+    if not exchange and victim is not None and victim.is_dir and not directory.is_empty(txn, victim.ino):
+        raise FsError(errno.ENOTEMPTY, f"directory {victim.ino} is not empty")
     if source is not target:
         _require_quota(txn, ctx, move, exchange)
-    whiteout = _whiteout(txn, ctx, op, source) if op.flags & RENAME_WHITEOUT else None
+    whiteout = _whiteout(run, source) if op.flags & RENAME_WHITEOUT else None
     if source is not target:
-        _require_depth(txn, ctx, inode, source, target)
+        _require_depth(txn, ctx, inode, source.inode, target.inode)
         if exchange and victim is not None:
-            _require_depth(txn, ctx, victim, target, source)
-    return _exchange(txn, ctx, op, move) if exchange else _replace(txn, ctx, op, move, whiteout)
+            _require_depth(txn, ctx, victim, target.inode, source.inode)
+    return _exchange(run, op, move) if exchange else _replace(run, op, move, whiteout)
 
 
-def _whiteout(txn: ReadTxn, ctx: Context, op: Rename, source: Inode) -> inode_creation.NewInode:
-    directory.require_open(txn, ctx.accounting.above, source, restoring=False)
-    return inode_creation.prepare(txn, ctx, source, op.name, _CHARACTER_DEVICE, op.cred, 0)
+def _whiteout(run: OpenRun, source: OpenDirectory) -> Template:
+    directory.require_open(run.txn, run.ctx.accounting.above, source.inode, restoring=False)
+    return run.template(source, _CHARACTER_DEVICE)
 
 
-def _find(txn: ReadTxn, ctx: Context, op: Rename) -> _Move:
-    source = directory.enter(txn, ctx, op.parent, op.cred)
-    target = source if op.parent2 == op.parent else directory.enter(txn, ctx, op.parent2, op.cred)
-    if source.volume != target.volume:
+def _find(run: OpenRun, op: Rename) -> _Move:
+    source = run.enter(op.parent, op.cred)
+    target = source if op.parent2 == op.parent else run.enter(op.parent2, op.cred)
+    if source.inode.volume != target.inode.volume:
         raise FsError(errno.EXDEV, "the directories are of different volumes")
     refuse_dots(op.name, RENAME)
     refuse_dots(op.name2, MAKE if op.flags & RENAME_NOREPLACE else RENAME)
     require_name(op.name, RENAME)
-    entry = directory.find_existing(txn, op.parent, op.name)
+    entry = directory.find_existing(run.txn, op.parent, op.name)
     require_name(op.name2, RENAME)
-    there = directory.find(txn, op.parent2, op.name2)
+    there = directory.find(run.txn, op.parent2, op.name2)
     if there is not None and op.flags & RENAME_NOREPLACE:
         raise FsError(errno.EEXIST, f"the new name exists in directory {op.parent2}")
     if there is None and op.flags == RENAME_EXCHANGE:
         raise FsError(errno.ENOENT, f"the new name does not exist in directory {op.parent2}")
-    if source is not target and target.nlink:
-        if entry.type == _DIR and entry.ino in ctx.accounting.above(target.ino):
-            raise FsError(errno.EINVAL, f"directory {target.ino} is inside directory {entry.ino}")
-        if there is not None and there.type == _DIR and there.ino in ctx.accounting.above(source.ino):
+    if source is not target and target.inode.nlink:
+        if entry.type == _DIR and entry.ino in run.ctx.accounting.above(op.parent2):
+            raise FsError(errno.EINVAL, f"directory {op.parent2} is inside directory {entry.ino}")
+        if there is not None and there.type == _DIR and there.ino in run.ctx.accounting.above(op.parent):
             number = errno.EINVAL if op.flags == RENAME_EXCHANGE else errno.ENOTEMPTY
-            raise FsError(number, f"directory {source.ino} is inside directory {there.ino}")
-    victim = None if there is None else load_known(txn, there.ino)
-    return _Move(source, target, entry, load_known(txn, entry.ino), there, victim)
+            raise FsError(number, f"directory {op.parent} is inside directory {there.ino}")
+    victim = None if there is None else run.load(there.ino)
+    return _Move(source, target, entry, run.load(entry.ino), there, victim)
 
 
-def _require_permission(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool, op: Rename) -> None:
+def _require_permission(run: OpenRun, move: _Move, exchange: bool, op: Rename) -> None:
     """Check permissions (EACCES, EPERM). Types are checked where Linux does: with the permission to remove the replaced
     inode."""
     source, target, _, inode, _, victim = move
-    cred, restoring = op.cred, not ctx.session  # users only take things out of the trash
-    require_removal(txn, source, inode, cred)
+    restoring = not run.ctx.session  # users only take things out of the trash
+    run.require_removal(source, inode)
     if victim is None:
-        directory.require_writable(txn, ctx.accounting.above, target, cred, restoring=restoring)
+        run.require_writable(target, restoring=restoring)
     else:
-        require_removal(txn, target, victim, cred)
+        run.require_removal(target, victim)
         for gains in (target, source) if exchange else (target,):
-            directory.require_open(txn, ctx.accounting.above, gains, restoring=restoring)
+            run.require_writable(gains, restoring=restoring)
         if not exchange and inode.is_dir and not victim.is_dir:
             raise FsError(errno.ENOTDIR, f"inode {victim.ino} is not a directory, inode {inode.ino} is")
         if not exchange and victim.is_dir and not inode.is_dir:
@@ -115,24 +120,22 @@ def _require_permission(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool,
     if source is not target:
         for moved in (inode, victim if exchange else None):
             if moved is not None and moved.is_dir:
-                require(txn, moved, WRITE, cred)
+                require(run.txn, moved, WRITE, op.cred)
 
 
-def _require_fit(txn: ReadTxn, move: _Move, exchange: bool) -> None:
+def _require_links(move: _Move, exchange: bool) -> None:
+    """EMLINK if one of two directories would get a subdirectory too many."""
     source, target, _, inode, _, victim = move
     comes = inode.is_dir and not (victim is not None and victim.is_dir)
-    if source is not target and comes and target.nlink >= LINK_MAX:
-        raise FsError(errno.EMLINK, f"directory {target.ino} has {target.nlink} links")
     goes = exchange and victim is not None and victim.is_dir and not inode.is_dir
-    if source is not target and goes and source.nlink >= LINK_MAX:
-        raise FsError(errno.EMLINK, f"directory {source.ino} has {source.nlink} links")
-    if not exchange and victim is not None and victim.is_dir and not directory.is_empty(txn, victim.ino):
-        raise FsError(errno.ENOTEMPTY, f"directory {victim.ino} is not empty")
+    for gains, place in ((comes, target.inode), (goes, source.inode)):
+        if gains and place.nlink >= LINK_MAX:
+            raise FsError(errno.EMLINK, f"directory {place.ino} has {place.nlink} links")
 
 
 def _require_quota(txn: ReadTxn, ctx: Context, move: _Move, exchange: bool) -> None:
     """Check the quota of every directory for the sum of what is added and removed."""
-    source, target, _, inode, _, victim = move
+    source, target, inode, victim = move.source.inode, move.target.inode, move.inode, move.victim
     places = _carried(txn, ctx, inode, source, target)
     if victim is not None and exchange:
         places += _carried(txn, ctx, victim, target, source)
@@ -161,53 +164,36 @@ def _require_depth(txn: ReadTxn, ctx: Context, inode: Inode, source: Inode, targ
         ctx.accounting.require_height(inode.ino, DEPTH_MAX - spare - depth)
 
 
-def _replace(txn: WriteTxn, ctx: Context, op: Rename, move: _Move, whiteout: inode_creation.NewInode | None) -> Result:
-    source, target, entry, inode, there, victim = move
-    same = source is target
+def _replace(run: OpenRun, op: Rename, move: _Move, whiteout: Template | None) -> Result:
+    txn, (source, target, entry, inode, there, victim) = run.txn, move
     directory.delete_entry(txn, op.parent, op.name, entry.cookie)
-    if whiteout is not None:  # before the trash uses inode numbers for its own directories
-        inode_creation.write(txn, ctx, whiteout)
-        source = whiteout.parent
+    if whiteout is not None:
+        run.make(source, whiteout, op.name)
     arrivals: Arrivals = ()
     if victim is not None and there is not None:
         directory.delete_entry(txn, op.parent2, op.name2, there.cookie)
-        lost = trash.lose_name(txn, ctx, victim, op.parent2, op.name2)
-        (victim, arrivals), source = lost, source if same else lost.renewed(source)
-        directory.store(txn, victim)
-    cookie = entry.cookie if same else target.next_cookie
+        victim, arrivals = trash.lose_name(run, victim, target, op.name2)
+        run.store(victim)
+    cookie = entry.cookie if source is target else target.inode.next_cookie
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, cookie)
-    inode = directory.move_name(txn, ctx, inode, op.parent, op.parent2)
-    directory.store(txn, inode)
+    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
     fewer = -1 if victim is not None and victim.is_dir else 0
-    if same:
-        source = directory.touched(source, ctx, subdirs=fewer)
-        directory.store(txn, source)
-        return Result(0, "", inode, source, None, victim, arrivals=arrivals)
+    if source is target:
+        return Result(0, "", inode, run.touch(source, fewer), None, victim, arrivals=arrivals)
     moved = 1 if inode.is_dir else 0
-    source = directory.touched(source, ctx, subdirs=-moved)
-    target = directory.touched(target, ctx, subdirs=moved + fewer, next_cookie=cookie + 1)
-    directory.store(txn, source)
-    directory.store(txn, target)
-    return Result(0, "", inode, source, target, victim, first=cookie, arrivals=arrivals)
+    parents = run.touch(source, -moved), run.touch(target, moved + fewer, cookie + 1)
+    return Result(0, "", inode, *parents, victim, first=cookie, arrivals=arrivals)
 
 
-def _exchange(txn: WriteTxn, ctx: Context, op: Rename, move: _Move) -> Result:
-    source, target, entry, inode, there, victim = move
+def _exchange(run: OpenRun, op: Rename, move: _Move) -> Result:
+    txn, (source, target, entry, inode, there, victim) = run.txn, move
     assert there is not None
     assert victim is not None
     directory.put_entry(txn, op.parent, op.name, victim.ino, there.type, entry.cookie)
     directory.put_entry(txn, op.parent2, op.name2, inode.ino, entry.type, there.cookie)
-    inode = directory.move_name(txn, ctx, inode, op.parent, op.parent2)
-    victim = directory.move_name(txn, ctx, victim, op.parent2, op.parent)
-    directory.store(txn, inode)
-    directory.store(txn, victim)
+    run.store(inode := directory.move_name(txn, run.ctx, inode, op.parent, op.parent2))
+    run.store(victim := directory.move_name(txn, run.ctx, victim, op.parent2, op.parent))
     if source is target:
-        source = directory.touched(source, ctx)
-        directory.store(txn, source)
-        return Result(0, "", inode, source, None, victim)
+        return Result(0, "", inode, run.touch(source), None, victim)
     shift = int(inode.is_dir) - int(victim.is_dir)
-    source = directory.touched(source, ctx, subdirs=-shift)
-    target = directory.touched(target, ctx, subdirs=shift)
-    directory.store(txn, source)
-    directory.store(txn, target)
-    return Result(0, "", inode, source, target, victim)
+    return Result(0, "", inode, run.touch(source, -shift), run.touch(target, shift), victim)

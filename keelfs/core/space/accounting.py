@@ -101,11 +101,7 @@ class UsageAccounting:
                 owners[who] = owners.get(who, Cost()).plus(cost)
         self._require_volume(volume, total.bytes, total.files + total.dirs + names)
         for (prefix, number), cost in owners.items():
-            self.require_owner(volume, prefix, number, cost)
-
-    def require_owner(self, volume: int, prefix: bytes, number: int, more: Cost) -> None:
-        """Check the quota of a user or group."""
-        self._require(self.accounts.owner(volume, prefix, number), more, prefix, number)
+            self._require(self.accounts.owner(volume, prefix, number), cost, prefix, number)
 
     def require_change(self, old: Inode, new: Inode) -> None:
         """Check the quotas for the extra cost of an inode that changes from `old` to `new`, possibly with another owner."""
@@ -374,8 +370,10 @@ class UsageAccounting:
     def move_tree(self, ino: int, parent: int) -> None:
         """Move a directory's account to another parent, after the caller has moved its usage."""
         account = self.accounts.tree(ino)
-        self.accounts.paths.clear()
-        self.trash_places.clear()
+        if account.dirs or ino in self.trash_places.values():
+            self.accounts.paths.clear()
+            self.trash_places.clear()
+        self.accounts.paths.pop(ino, None)
         account.parent = parent
         account.changed = True
         self.accounts.raise_heights(account)
@@ -392,7 +390,7 @@ class UsageAccounting:
     # storing
 
     def settle(self) -> None:
-        """Write all changes so far and forget all accounts. For a repair, which changes them in the state."""
+        """Write all changes so far and forget all accounts. For a repair or a run, which change them in the state."""
         self.close()
         self.accounts.forget()
         self.trash_places.clear()

@@ -53,7 +53,7 @@ def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
         one.bytes += more_bytes
         one.files += files
         one.dirs += dirs
-        if one.bytes < 0 or one.files < 0 or one.dirs < 0:
+        if (one.bytes | one.files | one.dirs) < 0:
             raise CorruptState(f"an account would hold {one.bytes} bytes, {one.files} files, {one.dirs} directories")
         if dirs < 0 and one.height > one.dirs:
             one.height = one.dirs
@@ -78,6 +78,7 @@ class OpenAccounts:
         self._now_ns = now_ns
         self.trees: dict[int, Account] = {}
         self.paths: dict[int, dict[int, Account]] = {}  # see `path`; cleared when a directory moves
+        self.walked = 0  # the levels of all paths that were asked for
         self._volumes: dict[int, VolumeAccount] = {}
         self._owners: dict[bytes, Account] = {}
         self._charged: dict[tuple[int, int, int], tuple[VolumeAccount, Account, Account]] = {}
@@ -152,6 +153,7 @@ class OpenAccounts:
             if len(self.paths) >= _PATHS_MAX:
                 self.paths.clear()
             self.paths[directory] = path
+        self.walked += len(path)
         return path
 
     def sums(self, places: Iterable[tuple[int, Cost]]) -> dict[int, Cost]:

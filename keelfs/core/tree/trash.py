@@ -22,7 +22,7 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from keelfs.core import codec, keys, numbers
+from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Arrivals
 from keelfs.core.errors import CorruptState, FsError
@@ -33,6 +33,7 @@ from keelfs.core.model import LINK_MAX, NAME_MAX, Inode
 from keelfs.core.space import budgets
 from keelfs.core.space.budgets import Stage
 from keelfs.core.tree import directory, inode_creation, orphan_mark, tree_removal
+from keelfs.core.tree.open_run import OpenDirectory, OpenRun
 from keelfs.core.txn import ReadTxn, WriteTxn
 
 NAME: Final = b".trash"
@@ -57,27 +58,23 @@ class Lost(NamedTuple):
     inode: Inode
     arrivals: Arrivals = ()
 
-    def renewed(self, one: Inode) -> Inode:
-        """The current version of a directory that the caller loaded before: the trash may have changed it."""
-        return next((changed for changed, _ in self.arrivals if changed.ino == one.ino), one)
-
 
 # --- removing -----------------------------------------------------------------------------------------------------------
 
 
-def lose_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost:
-    """Remove a name from an inode of any type: its entry `name` in `parent` was deleted. A directory must be empty. Returns the
-    changed inode, not stored yet."""
-    # Without a trash, this costs one lookup of a missing key.
-    if txn.get(keys.trash(inode.volume)) is not None and (inode.nlink == 1 or inode.is_dir) and not _is_whiteout(inode):
-        lost = take(txn, ctx, inode, parent, name)
-        if lost is not None:
-            # The kernel that removed a directory creates nothing in it any more. The new version marks a restored directory as
-            # another one.
-            return lost._replace(inode=lost.inode._replace(data_version=ctx.version)) if inode.is_dir else lost
-    if inode.is_dir:
-        return Lost(directory.lose_directory(txn, ctx, inode))
-    return Lost(directory.lose_name(txn, ctx, inode, parent))
+def lose_name(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost:
+    """Take the name `name` in `source` from an inode of any type. A directory must be empty. The caller deletes the entry, and
+    stores the returned inode."""
+    run.settle()
+    is_dir = inode.is_dir
+    is_kept = takes(run, source) and (inode.nlink == 1 or is_dir) and not _is_whiteout(inode)
+    if is_kept and (lost := keep(run, inode, source, name)) is not None:
+        # The kernel that removed a directory creates nothing in it any more. The new version marks a restored directory as
+        # another one.
+        return Lost(lost.inode._replace(data_version=run.ctx.version), lost.arrivals) if is_dir else lost
+    if is_dir:
+        return Lost(directory.lose_directory(run.txn, run.ctx, inode))
+    return Lost(directory.lose_name(run.txn, run.ctx, inode, source.inode.ino))
 
 
 def _is_whiteout(inode: Inode) -> bool:
@@ -86,41 +83,39 @@ def _is_whiteout(inode: Inode) -> bool:
     return inode.mode & _TYPE == _CHARACTER_DEVICE and not inode.rdev
 
 
-def takes(txn: ReadTxn, ctx: Context, volume: int, parent: int) -> bool:
-    """Whether inodes removed from `parent` go to the trash, provided there is room for the trash's own directories."""
-    return bool(ctx.accounting.settings(volume).trash_days) and not directory.is_removed(
-        txn, volume, ctx.accounting.above(parent)
-    )
+def takes(run: OpenRun, source: OpenDirectory) -> bool:
+    """Whether inodes removed from a directory go to the trash, provided there is room for the trash's own directories."""
+    if source.has_trash is None:
+        accounting, volume = run.ctx.accounting, source.inode.volume
+        is_on = bool(accounting.settings(volume).trash_days) and run.txn.get(keys.trash(volume)) is not None
+        source.has_trash = is_on and not directory.is_removed(run.txn, volume, accounting.above(source.inode.ino))
+    return source.has_trash
 
 
-def take(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost | None:
-    """Move an inode that lost its only entry into the trash, a directory with everything in it. Returns None and leaves the
-    inode unchanged if it does not belong in the trash or there is no room."""
-    return keep(txn, ctx, inode, parent, name) if takes(txn, ctx, inode.volume, parent) else None
-
-
-def keep(txn: WriteTxn, ctx: Context, inode: Inode, parent: int, name: bytes) -> Lost | None:
-    """Like `take`, also for a part of a tree that is in the trash already."""
-    accounting = ctx.accounting
-    accounts = accounting.removals.limited_above(inode.volume, parent) + accounting.removals.limited_owners(inode)
-    if accounts and not accounting.removals.may_keep(inode, accounts):
+def keep(run: OpenRun, inode: Inode, source: OpenDirectory, name: bytes) -> Lost | None:
+    """Move an inode that loses its only entry into the trash, a directory with everything in it. It may be a part of a tree
+    that is in the trash already. Returns None and leaves the inode unchanged if there is no room."""
+    txn, ctx, parent, removals = run.txn, run.ctx, source.inode.ino, run.ctx.accounting.removals
+    if source.budgets is None:
+        source.budgets = removals.limited_above(inode.volume, parent)
+    accounts = source.budgets + removals.limited_owners(inode)
+    if accounts and not removals.may_keep(inode, accounts):
         return None
     arrivals: list[tuple[Inode, bytes]] = []
     try:
-        place = _place(txn, ctx, inode, arrivals)
+        place = _place(run, inode, arrivals)
     except FsError:
         return None
-    if inode.is_dir and place.nlink >= LINK_MAX:
+    is_dir, cookie = inode.is_dir, place.inode.next_cookie
+    if is_dir and place.inode.nlink >= LINK_MAX:
         return None
-    moved = directory.move_name(txn, ctx, inode, parent, place.ino)
+    moved = directory.move_name(txn, ctx, inode, parent, place.inode.ino)
     label = label_of(parent, inode.ino, name)
     if len(label) == NAME_MAX:
         moved = _keep_name(txn, ctx, moved, name)
-    moved = accounting.removals.keep(moved, place.next_cookie, accounts)
-    directory.put_entry(txn, place.ino, label, inode.ino, inode.mode >> 12, place.next_cookie)
-    place = directory.touched(place, ctx, subdirs=int(inode.is_dir), next_cookie=place.next_cookie + 1)
-    directory.store(txn, place)
-    return Lost(moved, (*arrivals, (place, label)))
+    moved = removals.keep(moved, cookie, accounts)
+    directory.put_entry(txn, place.inode.ino, label, inode.ino, inode.mode >> 12, cookie)
+    return Lost(moved, (*arrivals, (run.touch(place, is_dir, cookie + 1), label)))
 
 
 def label_of(parent: int, ino: int, name: bytes) -> bytes:
@@ -142,43 +137,36 @@ def origin_of(label: bytes, full_name: bytes | None) -> tuple[int, bytes]:
     return int(parent), full_name or name if len(label) == NAME_MAX else name
 
 
-def _place(txn: WriteTxn, ctx: Context, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> Inode:
+def _place(run: OpenRun, inode: Inode, arrivals: list[tuple[Inode, bytes]]) -> OpenDirectory:
     """The trash directory for this hour and owner, created if missing. FsError if it cannot be."""
-    places, owner = ctx.accounting.trash_places, (inode.volume, inode.uid)
+    ctx, places, owner = run.ctx, run.ctx.accounting.trash_places, (inode.volume, inode.uid)
     if owner in places:
-        return load_known(txn, places[owner])
-    kept = of_volume(txn, inode.volume)
+        return run.open(places[owner])
+    kept = of_volume(run.txn, inode.volume)
     assert kept is not None
-    place = load_known(txn, kept.ino)
+    ino = kept.ino
     for name, uid, mode, flags in (
         (hour_name(ctx.wall_ns), 0, 0o755, IMMUTABLE | TRASH),
         (b"%d" % inode.uid, inode.uid, 0o700, TRASH),
     ):
-        entry = directory.find(txn, place.ino, name)
-        if entry is not None:
-            place = load_known(txn, entry.ino)
-        else:
-            created = _prepare(txn, ctx, place, name, uid, mode, flags)
-            inode_creation.write(txn, ctx, created)
-            arrivals.append((created.parent, name))
-            place = created.inode
-        if flags & IMMUTABLE and (entry is None or place.btime_ns < ctx.entry_ns):  # a clock may show an hour twice
-            place = place._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS))
-            directory.store(txn, place)
-    places[owner] = place.ino
-    return place
+        entry = directory.find(run.txn, ino, name)
+        ino = _make_own(run, run.open(ino), name, uid, mode, flags, arrivals) if entry is None else entry.ino
+        if flags & IMMUTABLE and ((hour := run.load(ino)).btime_ns < ctx.entry_ns or entry is None):  # an hour may come twice
+            run.store(hour._replace(btime_ns=ctx.entry_ns + _HOUR_S * _NS - ctx.wall_ns % (_HOUR_S * _NS)))
+    places[owner] = ino
+    return run.open(ino)
 
 
-def _prepare(
-    txn: ReadTxn, ctx: Context, parent: Inode, name: bytes, uid: int, mode: int, flags: int
-) -> inode_creation.NewInode:
-    """One of the trash's own directories. No limit applies to it, and it inherits nothing."""
-    if parent.nlink >= LINK_MAX:
-        raise FsError(errno.EMLINK, f"directory {parent.ino} has {parent.nlink} links")
-    ino, cookie = numbers.next_free(txn, keys.NEXT_INO), parent.next_cookie
-    own = inode_creation.new_inode(ino, _DIR | mode, uid, 0, parent.volume, parent.ino, ctx.now_ns, ctx.version)
-    after = directory.touched(parent, ctx, subdirs=1, next_cookie=cookie + 1)
-    return inode_creation.NewInode(own._replace(flags=flags), after, name, cookie, None, ())
+def _make_own(
+    run: OpenRun, above: OpenDirectory, name: bytes, uid: int, mode: int, flags: int, arrivals: list[tuple[Inode, bytes]]
+) -> int:
+    """Create one of the trash's own directories, and return its number. No limit applies to it, and it inherits nothing."""
+    own = inode_creation.new_inode(0, _DIR | mode, uid, 0, above.inode.volume, above.inode.ino, 0, 0)._replace(flags=flags)
+    made = run.make(above, inode_creation.Template(own, is_dir=True, has_limits=False), name).inode
+    assert made is not None
+    run.settle()
+    arrivals.append((above.inode, name))
+    return made.ino
 
 
 def _keep_name(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes) -> Inode:
@@ -215,19 +203,18 @@ def switch(txn: WriteTxn, ctx: Context, root: Inode, days: int) -> Arrivals:
     """Keep removed files for `days` from now on. 0: nothing more is added, and the present contents expire as planned. EEXIST
     if something else is called `.trash`. Returns the entry added to the root, if any."""
     kept = of_volume(txn, root.volume)
-    arrivals: Arrivals = ()
+    arrivals: list[tuple[Inode, bytes]] = []
     if not days:
-        return arrivals
+        return ()
     if kept is None:
         if directory.find(txn, root.ino, NAME) is not None:
             raise FsError(errno.EEXIST, "the root of the volume has a .trash already; rename it")
-        created = _prepare(txn, ctx, root, NAME, 0, 0o755, IMMUTABLE | TRASH)
-        inode_creation.write(txn, ctx, created)
-        ctx.accounting.move_tree(created.inode.ino, 0)
-        kept = codec.Trash(created.inode.ino, days)
-        arrivals = ((created.parent, NAME),)
+        run = OpenRun(txn, ctx)
+        kept = codec.Trash(_make_own(run, run.open(root.ino), NAME, 0, 0o755, IMMUTABLE | TRASH, arrivals), days)
+        run.flush()
+        ctx.accounting.move_tree(kept.ino, 0)
     txn.put(keys.trash(root.volume), codec.encode_trash(kept.ino, days))
-    return arrivals
+    return tuple(arrivals)
 
 
 def due(txn: ReadTxn, volume: int, now_ns: int, limit: int) -> list[tuple[bytes, int, int]]:

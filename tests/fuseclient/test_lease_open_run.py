@@ -1,16 +1,17 @@
-"""The short paths for new files give the results, refusals and records of the state machine."""
+"""The run that a leaseholder keeps open remembers nothing that has changed since."""
 
 from __future__ import annotations
 
 import random
+from collections import Counter
 from typing import Final
-from unittest import mock
 
 import pytest
 
 from keelfs.client.lease.local_state import LocalState
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.tree import inode_creation
 from keelfs.core.tree.inode_creation import new_inode
 from keelfs.protocol.wire import accept
 from keelfs.protos import meta_pb2 as pb
@@ -56,6 +57,10 @@ def any_change(rng: random.Random, state: LocalState, number: int) -> pb.Request
         {"mkdir": pb.MkDir(parent=rng.choice((TOP, parent)), name=name, mode=0o777, ino=number)},
         {"mknod": pb.MkNod(parent=parent, name=name, mode=0o10644, ino=number)},
         {"rename": pb.Rename(parent=parent, name=state.names.get(ino, b"a"), parent2=parent, name2=name, flags=1)},
+        {"rename": pb.Rename(parent=TOP, name=state.names.get(parent, b"a"), parent2=rng.choice((TOP, ino)), name2=name)},
+        {"link": pb.Link(ino=ino, parent=parent, name=name)},
+        {"unlink": pb.Unlink(parent=parent, name=state.names.get(ino, b"a"), cred=rng.choice(USERS))},
+        {"note_reads": pb.NoteReads(inodes=[parent], atime_ns=number)},
         {"setattr": pb.SetAttr(ino=either, valid=rng.choice((1, 4, 8)), mode=rng.choice(MODES), gid=9, size=rng.randrange(2))},
         {"setxattr": pb.SetXattr(ino=parent, name=acl_text.DEFAULT.encode(), value=default_acl)},
         {"setxattr": pb.SetXattr(ino=ino, name=b"security.capability", value=CAPABILITY)},
@@ -65,10 +70,9 @@ def any_change(rng: random.Random, state: LocalState, number: int) -> pb.Request
     return pb.Request(**rng.choice(others))
 
 
-def outcome(state: LocalState, request: pb.Request, now_ns: int, *, is_short: bool) -> object:
-    kind = request.WhichOneof("op")
+def outcome(state: LocalState, request: pb.Request, now_ns: int) -> object:
     try:
-        return state.change(request, kind, now_ns) if is_short else state.apply(accept(request, kind), now_ns)
+        return state.apply(accept(request, request.WhichOneof("op")), now_ns)
     except FsError as refusal:
         return refusal.errno
     except CorruptState:  # the name of a dropped file; the router leaves it to the service
@@ -82,19 +86,19 @@ def everything(state: LocalState) -> object:
 
 
 @pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.soak)])
-def test_a_short_path_changes_nothing(seeds: int) -> None:
-    shortened = 0
+def test_the_open_run_does_what_runs_of_one_do(seeds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    prepared, prepare = Counter[int](), inode_creation.prepare
+    monkeypatch.setattr(inode_creation, "prepare", lambda txn, *rest: prepared.update([id(txn)]) or prepare(txn, *rest))
+    saved = 0
     for seed in range(seeds):
-        rng, short, plain = random.Random(seed), leased(), leased()
-        with mock.patch.object(short, "apply", wraps=short.apply) as long_way:
-            for number in range(10, 110):
-                request = any_change(rng, plain, number)
-                short.version = plain.version = number << 32  # only some refusals use a version up
-                wanted = outcome(plain, request, number, is_short=False)
-                assert outcome(short, request, number, is_short=True) == wanted, (seed, request)
-                assert isinstance(wanted, int) or short.version == plain.version
-                if rng.random() < 0.03 and (ino := max(plain.inodes)) != TOP:
-                    assert short.drop(ino) == plain.drop(ino)
-        shortened += 100 - long_way.call_count
-        assert everything(short) == everything(plain), seed
-    assert shortened > 20 * seeds
+        rng, long, single = random.Random(seed), leased(), leased()
+        prepared.clear()
+        for number in range(10, 110):
+            request = any_change(rng, single, number)
+            single._begin_run()
+            assert outcome(long, request, number) == outcome(single, request, number), (seed, request)
+            if rng.random() < 0.03 and (ino := max(single.inodes)) != TOP:
+                assert long.drop(ino) == single.drop(ino)
+        saved += prepared[id(single.store)] - prepared[id(long.store)]
+        assert everything(long) == everything(single), seed
+    assert saved > 15 * seeds

@@ -1,0 +1,189 @@
+"""run: apply several changes of names, all or none. Result: `parts` has one for each step; inode: of the last step that has
+changed something.
+
+The steps have the same effect as single operations in one entry (tree/open_run.py). But the run takes all their inode numbers
+at once, and charges the accounts once for all new inodes with one template. E2BIG if the steps are too much work together: send
+fewer at a time.
+
+This module also has the rules of create_file, which needs a run's buffer: a create (exclusive), a commit of its data, a chown,
+a chmod and a utimens in one step.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+from keelfs.core import keys
+from keelfs.core.context import Context, journal_time
+from keelfs.core.data import digests, extents, slice_allocations, slices
+from keelfs.core.data.slice_uses import SliceUse, merged
+from keelfs.core.declaration import Does
+from keelfs.core.entry import CreateFile, NewSlice, Result, Run, SetAttr, SetAttrValid
+from keelfs.core.errors import FsError
+from keelfs.core.inode import acl, ancestors
+from keelfs.core.inode.permission import without_suid
+from keelfs.core.inode.usage import Cost, bytes_of, charged
+from keelfs.core.model import AT, Inode
+from keelfs.core.naming import OPEN
+from keelfs.core.operations import function, types_that
+from keelfs.core.ops import commit_slices, setattr
+from keelfs.core.space.accounting import UsageAccounting
+from keelfs.core.tree import inode_creation
+from keelfs.core.tree.inode_creation import Template
+from keelfs.core.tree.open_run import OpenDirectory, OpenRun
+from keelfs.core.txn import WriteTxn
+from keelfs.core.write_buffer import WriteBuffer
+
+#: In levels of directories that the steps pass. A group of the caller, or a byte of an ACL, counts as two.
+_WORK_MAX: Final = 1 << 17
+_MAKING: Final = types_that(Does.MAKE_INODE)
+_MODE, _UID, _GID = int(SetAttrValid.MODE), int(SetAttrValid.UID), int(SetAttrValid.GID)
+
+
+class _BufferedRun(OpenRun):
+    """A run whose writes and accounts reach the state only with `commit`, so that a refusal may come after them."""
+
+    txn: WriteBuffer
+
+    def __init__(self, txn: WriteTxn, ctx: Context) -> None:
+        ctx.accounting.settle()  # the run reads and writes the accounts by itself
+        buffer = WriteBuffer(txn)
+        accounting = UsageAccounting(buffer, ctx.entry_ns)
+        accounting.is_journaled = ctx.accounting.is_journaled
+        super().__init__(buffer, ctx._replace(accounting=accounting))
+        self.slice_uses: list[SliceUse] = []
+        self._uncharged: dict[Template, list[int]] = {}  # the bytes of each new inode
+
+    def take_number(self, wanted: int) -> int:
+        return wanted or super().take_number(0)  # `apply` has taken the allocated ones
+
+    def charge(self, template: Template, inode: Inode) -> None:
+        sizes = self._uncharged.get(template) or self._uncharged.setdefault(template, [])
+        sizes.append(bytes_of(inode) if inode.attribute_bytes or (inode.size and not template.is_dir) else 0)
+
+    def settle(self) -> None:
+        if not self._uncharged:
+            return
+        accounting = self.ctx.accounting
+        for template, sizes in self._uncharged.items():
+            like = template.inode
+            cost = Cost(sum(sizes), 0, len(sizes)) if template.is_dir else Cost(sum(sizes), len(sizes), 0)
+            if template.has_limits:
+                accounting.require_new_inodes(like.volume, {(like.uid, like.gid): cost}, 0)
+                accounting.require_directories(((like.parent, cost),))
+            accounting.charge(like, cost)
+            accounting.add_to_directory(like.parent, cost)
+        self._uncharged.clear()
+
+    def require_small(self) -> None:
+        """E2BIG if the steps so far were more work than one run may be."""
+        accounts = self.ctx.accounting.accounts
+        if accounts.walked + 2 * self.work > _WORK_MAX or len(accounts.trees) > ancestors.REACH:
+            raise FsError(errno.E2BIG, "the run has too many directories, modes or owners; send fewer changes at a time")
+
+    def commit(self) -> None:
+        """Make the last checks, and write everything to the state."""
+        if self.slice_uses:
+            self.slice_uses.sort()  # a pack has the files in the order of their closes, not of their creates
+            slice_allocations.write(self.txn, slice_allocations.prepare(self.txn, self.ctx.session, merged(self.slice_uses)))
+        for pack, count in Counter([use.slice for use in self.slice_uses if use.joins]).items():
+            slices.add_owners(self.txn, pack, count)
+        self.settle()
+        self.flush()
+        self.ctx.accounting.close()
+        self.txn.commit()
+
+
+def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
+    if not op.steps:
+        raise FsError(errno.EINVAL, "the run has no steps")
+    run = _BufferedRun(txn, ctx)
+    steps: tuple[Any, ...] = op.steps
+    if numbers := [step.ino for step in steps if type(step) in _MAKING and step.ino]:
+        inode_creation.take_allocated(run.txn, ctx.session, numbers)
+    (version, _, *rest), is_journaled, results = run.ctx, ctx.accounting.is_journaled, list[Result]()
+    for step, at_ns in zip(steps, op.times_ns, strict=True):
+        if is_journaled:
+            run.ctx = Context._make((version, journal_time(at_ns, ctx.wall_ns), *rest))
+        results.append(_STEPS[type(step)](run, step))
+        if len(results) > 1:  # a single step is no more work than its operation
+            run.require_small()
+    run.commit()
+    changed = (one.inode for one in reversed(results) if one.inode is not None and one.inode.version == version)
+    return Result(0, "", next(changed, results[-1].inode), parts=tuple(results))
+
+
+def create_file(txn: WriteTxn, ctx: Context, op: CreateFile) -> Result:
+    """Create a finished file, in a run of its own. Result: inode, parent, first (the cookie)."""
+    return apply(txn, ctx, Run((op,), (ctx.now_ns,))).parts[0]
+
+
+def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
+    place, ctx = run.enter(op.parent, op.cred), run.ctx
+    run.require_free(place, op.name, OPEN)
+    template = first = run.template(place, stat.S_IFREG | op.mode & 0o7777, op.umask)
+    if op.uid is not None or op.gid is not None or op.chmod is not None or op.kill_priv:
+        template = _finished(run, place, first, op)
+    fields = run.new_fields(place, template, op.ino)
+    fields[AT.atime_ns], fields[AT.mtime_ns] = op.atime_ns, op.mtime_ns
+    if ctx.accounting.is_journaled:
+        fields[AT.ctime_ns] = ctx.ctime_ns(journal_time(op.ctime_ns, ctx.wall_ns))
+    if op.data is not None:
+        fields[AT.size] = op.data.length
+        fields[AT.allocated] = _write(run, fields[AT.ino], first.inode.volume, op.data, op.spills)
+    if template is not first and template.inode[AT.uid : AT.gid + 1] != first.inode[AT.uid : AT.gid + 1]:
+        _require_quota_before_chown(run, first.inode, charged(fields[AT.allocated], first.inode.attribute_bytes))
+    return run.add(place, template, op.name, fields)
+
+
+def _finished(run: OpenRun, place: OpenDirectory, first: Template, op: CreateFile) -> Template:
+    """The template of a file after its write, its chown and its chmod. The rules of setattr decide them."""
+    kills_priv = op.kill_priv and op.data is not None
+    key = (first, op.uid, op.gid, op.chmod, kills_priv)
+    if (template := place.templates.get(key)) is not None:
+        return template
+    inode, access = first.inode, first.access_acl
+    if kills_priv:
+        inode = inode._replace(mode=without_suid(inode.mode))
+    if owners := (op.uid is not None) * _UID | (op.gid is not None) * _GID:
+        chown = SetAttr(inode.ino, owners, 0, op.uid or 0, op.gid or 0, 0, 0, 0, 0, op.cred)
+        inode = setattr.preview(run.txn, run.ctx, inode, chown)
+    if op.chmod is not None:
+        inode = setattr.preview(run.txn, run.ctx, inode, SetAttr(inode.ino, _MODE, op.chmod, 0, 0, 0, 0, 0, 0, op.cred))
+        access = access and acl.encode(acl.with_mode(acl.decode(access), inode.mode))
+    run.keep_template(place, key, template := Template(inode, access_acl=access))
+    return template
+
+
+def _write(run: _BufferedRun, ino: int, volume: int, data: NewSlice, spills: bool) -> int:
+    """Store the contents of a new file. Returns its allocated bytes."""
+    txn, settings = run.txn, run.ctx.accounting.settings(volume)
+    if data.chunk or data.pos or not data.slice:
+        raise FsError(errno.EINVAL, f"the data of inode {ino} is a hole, or does not begin at its start")
+    run.slice_uses += commit_slices.require_slices((data,))[0]
+    if data.data:
+        commit_slices.require_inline_limits(txn, (data,), volume, settings, spills)
+        txn.put(keys.inline(data.slice), data.data)
+    elif not data.joins:
+        slice_allocations.require_in_store(settings, data.slice)
+        digests.keep(txn, volume, data.slice, data.size, data.digests)
+    value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
+    txn.put(keys.chunk(ino, 0), value)
+    return allocated
+
+
+def _require_quota_before_chown(run: OpenRun, created: Inode, size: int) -> None:
+    """Check the quotas of a file's first owner and group, for whom it counts until its chown."""
+    if run.ctx.accounting.removals.limited_owners(created):
+        run.settle()
+        run.ctx.accounting.require_new_inodes(created.volume, {(created.uid, created.gid): Cost(size, 1)}, 0)
+
+
+_STEPS: Final[dict[type, Callable[[Any, Any], Result]]] = {
+    op: _create_file if op is CreateFile else function(op.declared.rules).step  # type: ignore[attr-defined]
+    for op in types_that(Does.STEP)
+}
