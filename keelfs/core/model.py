@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import enum
 import stat
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple, NewType
 
 Ino = NewType("Ino", int)
@@ -106,9 +108,10 @@ class Inode(NamedTuple):
         return self.mode >> 12 == _SYMLINK
 
 
-#: The position of each field. Changing `fields[AT.size]` in a list, and making an Inode of that, takes a third of the time of
+#: The position of each field. Changing `fields[AT.size]` in a list, and calling `inode_from`, takes a quarter of the time of
 #: _replace.
 AT: Final = Inode._make(range(len(Inode._fields)))
+inode_from: Final[Callable[[list[int]], Inode]] = partial(tuple.__new__, Inode)
 
 
 class Dentry(NamedTuple):

@@ -174,7 +174,8 @@ def _check_commit(m: meta_pb2.CommitSlices) -> None:
 
 def _check_file(m: meta_pb2.CreateFile) -> None:
     _check_name(m)
-    _check_inline((m.data,), SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
+    if m.HasField("data"):
+        _check_inline((m.data,), SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
 
 
 def _check_run(m: meta_pb2.Run) -> None:

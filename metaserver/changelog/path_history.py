@@ -109,7 +109,8 @@ class PathHistory:
                     return [closed]
             case ops.Run():
                 steps = zip(op.steps, result.parts, strict=True)
-                return [fact for step, part in steps if type(step) in _NOTED for fact in self._learn(index, step, part)]
+                moving = [(step, part) for step, part in steps if type(step) in _NOTED and _has_directory(part)]
+                return [fact for step, part in moving for fact in self._learn(index, step, part)]
             case ops.RmDir() | ops.RemoveTree() if result.inode is not None and result.inode.is_dir:
                 return [_left(index, result.inode.ino, op.parent, op.name)]
             case ops.Rename():
@@ -129,6 +130,10 @@ class PathHistory:
             del moves[0]
             if not moves:
                 del self._moves[oldest]
+
+
+def _has_directory(result: Result) -> bool:
+    return result.other is not None or (result.inode is not None and result.inode.is_dir)
 
 
 def _left(index: int, directory: int, parent: int, name: bytes) -> changelog_pb2.HistoryFact:

@@ -295,7 +295,6 @@ class CacheInterest:
             self.saw(author, result.inode)
         if result.other is not None and result.other.nlink:
             self.saw(author, result.other)
-        self.saw(author, parent)
 
     def _trash_changed(self, arrivals: Arrivals) -> None:
         """Send all streams, including the author's, the changed entries that the operation did not name."""

@@ -19,9 +19,9 @@ from keelfs.core.entry import ROOT, CreateFile, Cred, Item, NewSlice, Run
 from keelfs.core.entry import SetAttrValid as V
 from keelfs.core.inode import acl, acl_store, inode_flags
 from keelfs.core.model import Ino, Limits
-from keelfs.core.snapshots import history
+from keelfs.core.snapshots import catalog, history
+from keelfs.core.snapshots.view import SnapshotView
 from keelfs.core.tree import inode_creation
-from keelfs.core.txn import ReadTxn
 from tests.core.core_world import SECOND, World
 
 CREDS = [ROOT, ROOT, Cred(0, 0, (), True), Cred(5, 6), Cred(5, 6, (7,), True)]
@@ -141,23 +141,20 @@ def run_of(*steps: ops.Op) -> Run:
     return Run(steps, (0,) * len(steps))
 
 
-def is_passing(txn: ReadTxn, record: bytes) -> bool:
-    """Whether a saved version, or the note of one, is about a key that neither the snapshot nor the live state has."""
-    key, number = keys.of_version(record) if record[:1] == keys.VERSION else (record[9:], keys.number_at(record))
-    saved = txn.get(keys.version(key, number))
-    return saved is not None and history.saved_value(saved) is None and txn.get(key) is None
-
-
 def state(world: World) -> dict[bytes, object]:
-    """Without results, and with ACLs in place of their numbers. Single changes save for a snapshot that a passing name did not
-    exist, and a run never shows such a name; so saved versions count only if they have a value, or their key has one."""
+    """Without results, and with ACLs in place of their numbers. Single changes save more entries for a snapshot than it needs,
+    so what it shows stands for those."""
     txn, found = world.txn, dict[bytes, object]()
+    snapshots = [catalog.by_number(txn, world.volume, number) for number in catalog.numbers(txn, world.volume)]
     for key, value in txn.data.items():
         if key[:1] == keys.INODE:
             inode = codec.decode_inode(keys.number_at(key), value)
             lists = [number and acl_store.kept(txn, number) for number in (inode.acl, inode.default_acl)]
             found[key] = inode._replace(acl=0, default_acl=0), lists
-        elif key[:1] in (keys.VERSION, keys.CHANGED) and is_passing(txn, key):
+            for one in snapshots if inode.is_dir else ():
+                view = SnapshotView(txn, one)
+                found[b"shown" + key] = [*view.scan(keys.dentries(inode.ino))], [*view.scan(keys.listings(inode.ino))]
+        elif key[:1] in (keys.VERSION, keys.CHANGED) and key[9] in history.ENTRIES:
             continue
         elif key[:1] != keys.ACL and not key.startswith((keys.acl_number(b""), keys.NEXT_ACL, keys.results(world.session))):
             found[key] = value

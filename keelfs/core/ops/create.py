@@ -10,7 +10,7 @@ from keelfs.core import keys
 from keelfs.core.entry import Create, MkDir, MkNod, Result, SymLink, TmpFile
 from keelfs.core.errors import FsError
 from keelfs.core.inode.permission import require_root
-from keelfs.core.model import SYMLINK_MAX, Dentry, Inode
+from keelfs.core.model import SYMLINK_MAX, Dentry, inode_from
 from keelfs.core.naming import MAKE, OPEN, require_name
 from keelfs.core.tree import directory, inode_creation, orphan_mark
 from keelfs.core.tree.open_run import OpenDirectory, OpenRun, RunOfOne
@@ -95,7 +95,7 @@ def tmp_file(run: OpenRun, op: TmpFile) -> Result:
     txn, accounting, place = run.txn, run.ctx.accounting, run.enter(op.parent, op.cred)
     run.require_writable(place)
     template = inode_creation.prepare(txn, run.ctx, place.inode, 0o100000 | op.mode & 0o7777, op.cred, op.umask, is_named=False)
-    inode = Inode._make(run.new_fields(place, template, op.ino))
+    inode = inode_from(run.new_fields(place, template, op.ino))
     run.store(inode)
     txn.put(keys.orphan(inode.ino), orphan_mark.encode(accounting.above(op.parent), unnamed=True))
     accounting.removals.abandon(inode, op.parent)

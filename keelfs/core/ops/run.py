@@ -105,10 +105,11 @@ def apply(txn: WriteTxn, ctx: Context, op: Run) -> Result:
     steps: tuple[Any, ...] = op.steps
     if numbers := [step.ino for step in steps if type(step) in _MAKING and step.ino]:
         inode_creation.take_allocated(run.txn, ctx.session, numbers)
-    (version, _, *rest), is_journaled, results = run.ctx, ctx.accounting.is_journaled, list[Result]()
+    version, is_journaled, results = ctx.version, ctx.accounting.is_journaled, list[Result]()
+    rest: tuple[Any, ...] = run.ctx[2:]
     for step, at_ns in zip(steps, op.times_ns, strict=True):
         if is_journaled:
-            run.ctx = Context._make((version, journal_time(at_ns, ctx.wall_ns), *rest))
+            run.ctx = Context(version, journal_time(at_ns, ctx.wall_ns), *rest)
         results.append(_STEPS[type(step)](run, step))
         if len(results) > 1:  # a single step is no more work than its operation
             run.require_small()
@@ -130,7 +131,7 @@ def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
         template = _finished(run, place, first, op)
     fields = run.new_fields(place, template, op.ino)
     fields[AT.atime_ns], fields[AT.mtime_ns] = op.atime_ns, op.mtime_ns
-    if ctx.accounting.is_journaled:
+    if ctx.accounting.is_journaled and op.ctime_ns != ctx.now_ns:
         fields[AT.ctime_ns] = ctx.ctime_ns(journal_time(op.ctime_ns, ctx.wall_ns))
     if op.data is not None:
         fields[AT.size] = op.data.length

@@ -40,7 +40,7 @@ from keelfs.core.inode.permission import (
     require_owner,
     without_suid,
 )
-from keelfs.core.model import AT, CHUNK_BYTES, FILE_SIZE_MAX, Inode
+from keelfs.core.model import AT, CHUNK_BYTES, FILE_SIZE_MAX, Inode, inode_from
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -193,7 +193,7 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
         fields[AT.mtime_ns] = now if valid & _MTIME_NOW else op.mtime_ns
     fields[AT.ctime_ns] = min(max(op.ctime_ns, inode.ctime_ns), ctime_ns) if valid == _CTIME else ctime_ns
     fields[AT.version] = ctx.version
-    return Inode._make(fields)
+    return inode_from(fields)
 
 
 def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:

@@ -52,12 +52,13 @@ def add(accounts: Iterable[Account], cost: Cost, sign: int) -> None:
     for one in accounts:
         one.bytes += more_bytes
         one.files += files
-        one.dirs += dirs
+        one.changed = True
+        if dirs:
+            one.dirs += dirs
+            if dirs < 0 and one.height > one.dirs:
+                one.height = one.dirs
         if (one.bytes | one.files | one.dirs) < 0:
             raise CorruptState(f"an account would hold {one.bytes} bytes, {one.files} files, {one.dirs} directories")
-        if dirs < 0 and one.height > one.dirs:
-            one.height = one.dirs
-        one.changed = True
 
 
 class VolumeAccount:

@@ -12,7 +12,7 @@ from keelfs.core.inode import ancestors
 from keelfs.core.inode.ancestors import parents_of
 from keelfs.core.inode.inode_flags import TRASH, TRASHED
 from keelfs.core.inode.usage import Cost, cost_of
-from keelfs.core.model import AT, Inode, Usage
+from keelfs.core.model import AT, Inode, Usage, inode_from
 from keelfs.core.space import budgets
 from keelfs.core.space.accounts import Account, OpenAccounts, add
 from keelfs.core.space.budgets import Removal, Stage
@@ -69,7 +69,7 @@ class Removals:
         add(self._accounts.of(inode)[1:], cost_of(inode), -1)
         fields: list[int] = [*inode]
         fields[AT.flags] |= TRASHED
-        return Inode._make(fields)
+        return inode_from(fields)
 
     def release(self, inode: Inode) -> Inode:
         """The inode is no longer an entry of the trash, or no longer an orphan. Returns it changed."""

@@ -13,7 +13,7 @@ from keelfs.core.context import Context
 from keelfs.core.errors import FsError
 from keelfs.core.inode import xattrs
 from keelfs.core.inode.permission import without_suid
-from keelfs.core.model import AT, Inode
+from keelfs.core.model import AT, Inode, inode_from
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
 
@@ -42,7 +42,7 @@ def prepare(txn: ReadTxn, ctx: Context, inode: Inode, *, size: int, more: int, k
     fields[AT.mtime_ns] = mtime_ns or ctx.now_ns
     fields[AT.ctime_ns] = ctx.ctime_ns()
     fields[AT.version] = fields[AT.data_version] = ctx.version
-    changed = Inode._make(fields)
+    changed = inode_from(fields)
     if more:
         ctx.accounting.require_change(inode, changed)
     return Contents(changed, inode)

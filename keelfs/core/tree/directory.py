@@ -22,7 +22,7 @@ from keelfs.core.inode import inode_flags
 from keelfs.core.inode.ancestors import has_links, links_of
 from keelfs.core.inode.permission import EXEC, WRITE, require
 from keelfs.core.inode.usage import Cost, bytes_of, cost_of
-from keelfs.core.model import AT, Dentry, Inode
+from keelfs.core.model import AT, Dentry, Inode, inode_from
 from keelfs.core.naming import require_name
 from keelfs.core.tree import orphan_mark
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -109,7 +109,7 @@ def touched(directory: Inode, ctx: Context, *, subdirs: int = 0, next_cookie: in
         fields[AT.next_cookie] = next_cookie
     fields[AT.mtime_ns], fields[AT.ctime_ns] = ctx.now_ns, ctx.ctime_ns()
     fields[AT.version] = ctx.version
-    return Inode._make(fields)
+    return inode_from(fields)
 
 
 def store(txn: WriteTxn, inode: Inode) -> None:
@@ -121,7 +121,7 @@ def _named(ctx: Context, inode: Inode, nlink: int, parent: int) -> Inode:
     fields: list[int] = [*inode]
     fields[AT.nlink], fields[AT.parent] = nlink, parent
     fields[AT.ctime_ns], fields[AT.version] = ctx.ctime_ns(), ctx.version
-    return Inode._make(fields)
+    return inode_from(fields)
 
 
 def gain_name(txn: WriteTxn, ctx: Context, inode: Inode, parent: int) -> Inode:
@@ -180,16 +180,17 @@ def move_name(txn: WriteTxn, ctx: Context, inode: Inode, source: int, target: in
     accounting = ctx.accounting
     if inode.flags & inode_flags.TRASHED:
         inode = accounting.removals.release(inode)
-    accounting.add_to_directory(source, cost_to_lose(txn, ctx, inode, source), -1)
-    accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
-    if inode.is_dir:
-        accounting.move_tree(inode.ino, target)
-    parent = target
     if has_links(inode):
+        accounting.add_to_directory(source, cost_to_lose(txn, ctx, inode, source), -1)
+        accounting.add_to_directory(target, cost_to_gain(txn, ctx, inode, target))
         _count_link(txn, inode, source, -1)
         _count_link(txn, inode, target, 1)
-        parent = 0
-    return _named(ctx, inode, inode.nlink, parent)
+        return _named(ctx, inode, inode.nlink, 0)
+    accounting.add_to_directory(source, cost := accounting.cost_with_contents(inode), -1)
+    accounting.add_to_directory(target, cost)
+    if inode.is_dir:
+        accounting.move_tree(inode.ino, target)
+    return _named(ctx, inode, inode.nlink, target)
 
 
 def cost_to_gain(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:

@@ -22,7 +22,7 @@ from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl_store, permission
-from keelfs.core.model import AT, LINK_MAX, Inode
+from keelfs.core.model import AT, LINK_MAX, Inode, inode_from
 from keelfs.core.naming import require_name
 from keelfs.core.tree import directory, inode_creation
 from keelfs.core.tree.inode_creation import Template
@@ -162,7 +162,7 @@ class OpenRun:
 
     def add(self, place: OpenDirectory, template: Template, name: bytes, fields: list[int]) -> Result:
         """Store a new inode under a free name. Result: inode, parent, first (the cookie)."""
-        inode, parent = Inode._make(fields), place.inode
+        inode, parent = inode_from(fields), place.inode
         self.store(inode)
         directory.put_entry(self.txn, parent.ino, name, inode.ino, inode.mode >> 12, cookie := parent.next_cookie)
         self.charge(template, inode)
