@@ -27,7 +27,7 @@ from keelfs.core.entry import Fence, Item, MirrorRecord, Result
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.block import Damaged, inflate
-from keelfs.metaserver.limits.walks import WALKS_S, Walks
+from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -257,17 +257,17 @@ def _mirrored(records: Iterable[changelog_pb2.Record], at: mirror.Mirror) -> Ite
 
 
 def grouped(txn: ReadTxn, records: Iterable[MirrorRecord]) -> Iterator[tuple[Item, ...]]:
-    """Group records into entries of this cluster's log, within its limits of size and walks. A fence starts a new entry."""
+    """Group records into entries of this cluster's log, within its limits of size and work. A fence starts a new entry."""
     items: list[Item] = []
-    size, walks = 0, Walks(txn)
+    size, work = 0, Work(txn)
     for record in records:
         item = Item(0, 0, 0, record)
-        is_full = size + len(record.payload) > _ENTRY_BYTES or len(items) >= _ENTRY_RECORDS or walks.seconds >= WALKS_S
+        is_full = size + len(record.payload) > _ENTRY_BYTES or len(items) >= _ENTRY_RECORDS or work.units >= WORK_MAX
         if items and (is_full or _fence(item) is not None):
             yield tuple(items)
-            items, size, walks = [], 0, Walks(txn, [walks])
+            items, size, work = [], 0, Work(txn, [work])
         items.append(item)
-        walks.add_record(record)
+        work.add_record(record)
         size += len(record.payload)
     if items:
         yield tuple(items)

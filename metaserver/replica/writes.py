@@ -3,8 +3,7 @@
 Rules
  - Operations that arrive in one turn of the event loop share an entry, up to its limits of size and work. While the log is
    busy or has enough entries in progress, operations wait and form the next ones, so they share the cost of a sync.
- - The entries in progress take about WALKS_S together for walks up the tree, plus their last operation (limits/walks.py).
-   Their work on large files is limited together as well (limits/entry_work.py).
+ - The entries in progress have at most WORK_MAX of work together, plus their last operation (limits/work.py).
  - An entry has operations of one volume only, so that a mirror can replicate single volumes (core/volumes.py).
  - Entries are timestamped here (node_time.py).
  - Operations enter the log in the order of `submit`. Background operations of the service (`call` with `can_wait`) go first in
@@ -42,8 +41,7 @@ from keelfs.core.errors import CorruptState
 from keelfs.core.snapshots import removal
 from keelfs.core.tree import clone_walk
 from keelfs.core.txn import ReadTxn
-from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
-from keelfs.metaserver.limits.walks import WALKS_S, Walks
+from keelfs.metaserver.limits.work import WORK_MAX, Work, listed
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
 from keelfs.metaserver.replica.distances import Restart
@@ -56,7 +54,9 @@ Done = Callable[[Result | ReplicationError], None]
 
 #: For how long changes that mounts have made under leases are accepted when space is short: a lease, and some time.
 RECALLED_S: Final = 10.0
-_LONG_WALKS_S: Final = 0.001
+#: After a change with more work than its lists show, each change of its volume is worth an estimate of its own for a while.
+_COSTLY_WORK: Final = 32
+_COSTLY_S: Final = 60.0
 _SHARED_LOOK_S: Final = 0.02
 _IS_DAMAGED: Final = attrgetter("damaged")
 
@@ -194,9 +194,8 @@ class Writes:
         self._conditions = conditions
         self._restart = restart or Restart()
         self._on_fatal = on_fatal
-        self._work = EntryWork(txn)
-        self._walks: dict[int, Walks] = {}  # of each batch in progress, by the number of its last entry
-        self.long_walks: set[int] = set()  # volumes that may have had some; only there is each change worth an estimate
+        self._work: dict[int, Work] = {}  # of each batch in progress, by the number of its last entry
+        self._costly_until_s: dict[int, float] = {}  # by volume
         self._last_volume = -1  # of the newest entry; -1: not known
         self._switched = -1  # the number of the first entry after the last change of volume
         self._queue: deque[_Waiting] = deque()
@@ -256,6 +255,14 @@ class Writes:
         return next(self._txn.scan(keys.snapshots(volume)), None) is not None
 
     # --- accepting operations ---
+
+    def work_of(self, item: Item, volume: int) -> float:
+        """The work of a change, as far as it is worth finding out."""
+        if volume not in self._costly_until_s or self._clock() > self._costly_until_s[volume]:
+            return listed(item.op)
+        work = Work(self._txn)
+        work.add(item)
+        return work.units
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = volumes.CLUSTER) -> None:
         """Log and apply one operation. `done` is called once, possibly within this call (a refusal). `request` is the client's
@@ -340,7 +347,6 @@ class Writes:
         self._stopping = self._ended = True
         self.give_up(error)
         self._in_progress.clear()
-        self._walks.clear()
 
     def give_up(self, error: ReplicationError) -> None:
         """Fail all waiting operations, because their outcome is not known. Entries in progress may still be applied."""
@@ -363,7 +369,6 @@ class Writes:
         self._stopping = True
         self.give_up(Stopped(f"the server failed: {error!r}"))
         self._in_progress.clear()
-        self._walks.clear()
         if self._on_fatal is None:
             raise error
         self._on_fatal(error)
@@ -390,8 +395,7 @@ class Writes:
             return
         if self._ended or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
             return
-        walks = Walks(self._txn, self._walks.values())
-        batch = self._gather(walks)
+        batch, work = self._gather()
         if not batch:
             return
         if not self._in_progress:
@@ -400,16 +404,15 @@ class Writes:
         for volume, part in _by_volume(batch, self._conditions.is_late):
             self._in_progress[number := next(self._numbers)] = part
             entries.append((number, volume, part))
-            if walks.seconds > _LONG_WALKS_S:
-                self.long_walks.add(volume)
-        self._walks[number] = walks
+        if work is not None:
+            self._work[number] = work
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
         except Exception as error:
             self._break(error)
             return
-        if walks.seconds >= WALKS_S:  # the estimate was long too, and a single node applies at once
+        if work is not None and work.units >= WORK_MAX:  # the estimate was long too, and a single node applies at once
             asyncio.get_running_loop().call_soon(self._flush)
         else:
             self._flush()
@@ -420,27 +423,28 @@ class Writes:
         except Exception as error:
             self._break(error)
 
-    def _gather(self, walks: Walks) -> list[_Waiting]:
+    def _gather(self) -> tuple[list[_Waiting], Work | None]:
         """Take the next operations: as many as fit, and at least one if no entry is in progress. Items and bytes are limited
-        for each entry. Work and walks are limited together with the entries in progress, which one step may apply."""
+        for each entry, and work together with the entries in progress. A lone operation needs no estimate until another
+        follows it."""
         queue, limits = self._queue, self._limits
         taken, self._deferred = self._deferred, []
-        size, walks_max_s = 0, WALKS_S
-        for earlier in self._walks.values():
-            walks_max_s -= earlier.seconds
-        work = earlier_work = self._work.begin(len(self._in_progress))
-        while queue and len(taken) < limits.entry_items and walks.seconds < walks_max_s:
+        if len(queue) == 1 and not (taken or self._in_progress):
+            return [queue.popleft()], None
+        if len(self._in_progress) == 1 and not self._work:
+            [(number, batch)] = self._in_progress.items()
+            self._work[number] = Work(self._txn)
+            self._work[number].add(batch[0].item)
+        work = Work(self._txn, self._work.values())
+        size, work_max = 0, WORK_MAX - sum([earlier.units for earlier in self._work.values()])
+        while queue and len(taken) < limits.entry_items and work.units < work_max:
             size += _size(queue[0])
-            more_work = self._work.of(queue[0].item)
             if size > limits.entry_bytes and taken:
                 break
-            if work + more_work > WORK_MAX and (taken or self._in_progress):
-                break
-            work += more_work
-            walks.add(queue[0].item.op)
-            taken.append(queue.popleft())
-        self._work.take(len(taken), work - earlier_work)
-        return taken
+            taken.append(waiting := queue.popleft())
+            if work.add(waiting.item) > _COSTLY_WORK:
+                self._costly_until_s[waiting.volume] = self._clock() + _COSTLY_S
+        return taken, work
 
     def _submit_entry(self, number: int, volume: int, batch: list[_Waiting]) -> None:
         if volume != self._last_volume:
@@ -456,7 +460,7 @@ class Writes:
     def _answer(self, number: int, outcome: Any) -> None:
         """An entry has its results, or failed."""
         batch = self._in_progress.pop(number, None)
-        self._walks.pop(number, None)
+        self._work.pop(number, None)
         if batch is None:
             return  # this node no longer leads; the callers were told
         self._progress_s = self._clock()

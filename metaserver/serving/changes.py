@@ -35,8 +35,6 @@ from keelfs.metaserver.background.clones import Clones
 from keelfs.metaserver.lease.admission import Admission
 from keelfs.metaserver.lease.lessor import Lessor
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.limits.walks import seconds_of
-from keelfs.metaserver.limits.weights import EXTRA, UNIT_BYTES, UNIT_GROUPS, UNIT_S
 from keelfs.metaserver.replica.writes import Done, Writes
 from keelfs.metaserver.serving import read_only
 from keelfs.metaserver.serving.queries import Queries
@@ -58,6 +56,11 @@ RESULTS_MAX: Final = 1 << 18
 #: The streams of one identity divide this among them. Each keeps RESULTS_MIN, which is twice what a mount has in flight.
 IDENTITY_RESULTS_MAX: Final = 1 << 22
 RESULTS_MIN: Final = 8192
+#: A change weighs 1 in its identity's share, plus 1 for so many bytes, supplementary groups (which take about as many bytes
+#: when decoded), or units of work (which are an upper estimate).
+UNIT_BYTES: Final = 8192
+_UNIT_GROUPS: Final = 256
+_UNIT_WORK: Final = 2
 _ADD_SLICES: Final = types_that(Does.ADD_SLICES)
 
 
@@ -213,13 +216,12 @@ class LoggedChanges:
         op = item.op
         if not item.at_ns or self.leases.is_late(session.id):
             self.admission.begin(stream, request, kind)
-        extra = EXTRA.get(type(op))
-        weight = 1 + len(raw) // UNIT_BYTES + (extra(op) if extra else 0)
-        if session.volume in self.writes.long_walks and type(op) is not Clone:
-            weight += int(seconds_of(self.queries.txn, op) / UNIT_S)
+        weight = len(raw) // UNIT_BYTES
         if len(raw) > wire.VERBATIM_BYTES_MAX:
             raw = wire.without_padding(request, kind)
-            weight += len(getattr(op, "cred", ROOT).groups) // UNIT_GROUPS
+            weight += len(getattr(op, "cred", ROOT).groups) // _UNIT_GROUPS
+        if type(op) is not Clone:  # which waits outside the write queue, perhaps for minutes
+            weight += 1 + int(self.writes.work_of(item, session.volume)) // _UNIT_WORK
         done = partial(self._answer, stream, request.id, item, weight)
         if type(op) in (CommitSlices, CreateFiles) and (commit := getattr(request, kind)).reserved_bytes:
             self.reservations.leaves_with(session.id, request.seq, commit.pool, commit.reserved_bytes)

@@ -37,7 +37,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from keelfs.metaserver.limits.owners import CERTIFICATE, FairQueue, TokenOwner, excess
 from keelfs.metaserver.limits.throttle import Throttle
-from keelfs.metaserver.limits.weights import UNIT_S
 from keelfs.metaserver.session.endings import OVERFULL
 from keelfs.metaserver.session.outbox import BACKLOG_PAUSE_BYTES, Outbox
 
@@ -48,7 +47,7 @@ class Allowance(NamedTuple):
     """What a share gets at a time."""
 
     turn_s: float
-    writes: float  # the weight of its changes without a result (weights.py)
+    writes: float  # the weight of its changes without a result (serving/changes.py)
     entries: int  # in one page of a listing
 
 
@@ -56,6 +55,8 @@ SHARED: Final = Allowance(0.001, 128, 512)
 ALONE: Final = Allowance(0.02, 4096, 4096)  # no other identity is connected
 UNLIMITED: Final = Allowance(math.inf, math.inf, 4096)  # a server without TLS knows no identities
 
+#: The time that a change is charged in advance for each unit of its weight: that of a create.
+UNIT_S: Final = 30e-6
 #: Iterations of the event loop that pay for one turn. Another identity's request needs about as many.
 ROUNDS: Final = 4
 #: Turns that a new frame may use at once, on credit. Splitting an ordinary frame would cost a further log entry.

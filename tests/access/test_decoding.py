@@ -27,8 +27,8 @@ from keelfs.core.ops import create_files, repack, repair
 from keelfs.csi import serving as csi_serving
 from keelfs.csi.sidecar import webhook
 from keelfs.metaserver.admin import trash_admin
-from keelfs.metaserver.limits.weights import UNIT_BYTES
 from keelfs.metaserver.proxy import link
+from keelfs.metaserver.serving.changes import UNIT_BYTES
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, decoding, link_pb2, peer_pb2, raft_pb2
 from keelfs.protos import meta_pb2 as pb

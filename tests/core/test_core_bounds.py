@@ -29,7 +29,7 @@ from keelfs.core.model import (
 from keelfs.core.ops.fallocate import KEEP_SIZE
 from keelfs.core.space import quotas
 from keelfs.core.tree import clone_walk
-from keelfs.metaserver.limits.entry_work import WORK_MAX, EntryWork
+from keelfs.metaserver.limits.work import WORK_MAX, Work
 
 MIB = 1 << 20
 
@@ -228,15 +228,15 @@ def test_an_entry_takes_few_operations_on_files_with_many_extents_even_if_these_
     world = World()
     full, small, copy = create(world, b"full"), create(world, b"small"), create(world, b"copy")
     assert (scatter(world, full, 2048), scatter(world, small, 1)) == (0, 0)
-    work = EntryWork(world.txn)
+    work = Work(world.txn)
 
-    def of(op: e.Op) -> int:
-        return work.of(Item(world.session, 1, 0, op))
+    def of(op: e.Op) -> float:
+        return work.add(Item(world.session, 1, 0, op))
 
     assert max(of(truncate(small, 0)), of(truncate(copy, 0))) < 8
     assert min(of(truncate(full, 0)), of(e.CopyRange(full, 0, copy, 0, MIB))) > WORK_MAX // 2
-    work.take(4, 2000)
-    assert work.begin(1) > WORK_MAX
+    assert work.units > WORK_MAX
+    work = Work(world.txn, [work])
     assert of(truncate(copy, 0)) > WORK_MAX // 2
-    work.begin(0)
+    work = Work(world.txn)
     assert of(truncate(copy, 0)) < 8

@@ -18,9 +18,10 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.lease.headroom import HeadroomKeeper
 from keelfs.metaserver.lease.table import LeaseTable
-from keelfs.metaserver.limits.walks import Walks, seconds_of
+from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import follower
-from keelfs.metaserver.replica import writes
+from keelfs.metaserver.replica.writes import WriteLimits, Writes
+from tests.metaserver.test_server_writes import SlowLog
 from tests.waiting import until
 
 ROOT = ops.ROOT
@@ -53,6 +54,10 @@ async def scene():
     return made
 
 
+def item(op):
+    return ops.Item(1, 1, 0, op)
+
+
 def creates(parent, count):
     return [ops.Create(parent, b"f%d" % number, 0o644, 0, True, ROOT) for number in range(count)]
 
@@ -68,13 +73,34 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     assert largest_entry(scene, await scene.do(*creates(root, 300))) == 300
     made = await scene.do(ops.Rename(root, b"high", bottom, b"high", 0, ROOT), *creates(high, 300))
     assert largest_entry(scene, made) < 60, "the state did not show yet how deep they are"
-    assert scene.writes.long_walks
-    assert seconds_of(scene.store, creates(high, 1)[0]) > 100 * seconds_of(scene.store, creates(root, 1)[0])
+    deep, shallow = [scene.writes.work_of(item(*creates(parent, 1)), 0) for parent in (high, root)]
+    assert (deep > 100, shallow) == (True, 0)
+
+
+async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
+    root = scene.volume.root
+    bottom = await scene.chain(root, 400)
+    [high] = await scene.do(ops.MkDir(root, b"high", 0o755, 0, ROOT))
+    log = SlowLog()
+    writes = Writes(log, scene.store, lambda: 1, limits=WriteLimits(entries_in_progress=4))
+    for operations in ([ops.Rename(root, b"high", bottom, b"high", 0, ROOT)], creates(high, 300), creates(root, 1)):
+        for op in operations:
+            writes.submit(item(op), b"", lambda _: None)
+        await asyncio.sleep(0)
+    [lone, following] = [len(hint.items) for _, hint, _ in log.proposed]
+    assert lone == 1 < following < 60
+
+
+async def test_a_chain_of_directories_that_are_not_applied_yet_is_work(scene):
+    work = Work(scene.store)
+    for ino in range(1000, 1300):
+        work.add(item(ops.MkDir(ino, b"d", 0o755, 0, ROOT, ino + 1)))
+    assert work.units > WORK_MAX
 
 
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
-        sources = [ops.Entry(1, 0, (ops.Item(1, 1, 0, op),)) for op in creates(parent, 100)]
+        sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]
         return list(follower.grouped(scene.store, [ops.MirrorRecord(0, b"", b"x", one, ()) for one in sources]))
 
     assert len(entries(scene.volume.root)) == 1
@@ -83,12 +109,10 @@ async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
 
 async def test_names_that_are_not_applied_yet_count_for_a_change_of_the_file(scene):
     file, places = await scene.spread(1)
-    earlier = Walks(scene.store)
+    earlier = Work(scene.store)
     for number in range(1000):
-        earlier.add(ops.Link(file, places[0], b"%d" % number, ROOT))
-    walks = Walks(scene.store, [earlier])
-    walks.add(ops.Fallocate(file, 0, 0, 1))
-    assert walks.seconds > writes.WALKS_S
+        earlier.add(item(ops.Link(file, places[0], b"%d" % number, ROOT)))
+    assert Work(scene.store, [earlier]).add(item(ops.Fallocate(file, 0, 0, 1))) > WORK_MAX
 
 
 async def test_a_file_in_thousands_of_directories(scene, monkeypatch):

@@ -1,0 +1,264 @@
+"""An upper estimate of the work of changes that are not applied yet.
+
+The real work is measured when a change is applied (replica/stepwise.py), and paces its client (throttle.py). That is too late
+for one purpose: a logged entry must be applied whole, and reads wait for it. So the log takes only WORK_MAX at a time, and this
+module finds the small requests that are much work. It need not be exact, and an ordinary change has no work here.
+
+    an operation's work comes from                  found by
+    the lists in it                                 its fields
+    the directories above it, a file's other names  its fields and its declaration
+    the extents or locks of its file                a function in _ESTIMATES
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import fields
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from keelfs.core import codec, footprint, keys
+from keelfs.core import entry as ops
+from keelfs.core.data.extents import RECORD_BYTES
+from keelfs.core.declaration import ByName, Does
+from keelfs.core.errors import CorruptState
+from keelfs.core.inode import ancestors
+from keelfs.core.inode.acl import NAMES
+from keelfs.core.lock import lock_table
+from keelfs.core.model import CHUNK_BYTES, CLOSING, FILE_SIZE_MAX, NAME_MAX
+from keelfs.core.operations import OPERATIONS
+from keelfs.core.tree import directory
+from keelfs.core.txn import ReadTxn
+
+#: One unit is one element of a list, such as a name or a slice. So many take 10 to 30 ms.
+WORK_MAX: Final = 1024
+#: To read and write an account; to pass one that the entry has read already; to update a file's record for a directory.
+_ACCOUNT: Final = 0.6
+_LEVEL: Final = 0.05
+_NAME: Final = 1.2
+#: These levels, and one account, are part of an ordinary change.
+_LEVELS_FREE: Final = 32
+_SIZE: Final = int(ops.SetAttrValid.SIZE)
+_CHUNK_EXTENTS: Final = 4  # a record is as much work as this many of its extents
+_LOCK_BYTES: Final = 37
+
+
+def listed(op: ops.Op) -> int:
+    """The work that an operation shows by itself: the elements of its lists."""
+    count = 0
+    for name in _SHAPES[type(op)].lists:
+        count += len(getattr(op, name))
+    return count
+
+
+class Work:
+    """The work of changes that enter the log together: `units`. `earlier`: of those that are in the log and not applied yet.
+
+    The state does not show what any of these will add. So each change counts as deep as the deepest one, and a file as large
+    as the changes before may make it."""
+
+    def __init__(self, txn: ReadTxn, earlier: Iterable[Work] = ()) -> None:
+        self.units = 0.0
+        self._txn = txn
+        self._acked: dict[int, int] = {}  # by session
+        self._depths = {0: 0}  # by directory
+        self._deepest = 0
+        self._moved = 0  # the most levels that renames add to a path
+        self.levels = 0  # the greatest depth that a directory of these changes can have
+        self._earlier_levels = -_LEVELS_FREE
+        self.added: dict[bytes, int] = {}  # extents, locks and names, by the prefix of their keys
+        self._all_added = [self.added]
+        for one in earlier:
+            self._earlier_levels += one.levels
+            self._all_added.append(one.added)
+
+    def add(self, item: ops.Item) -> float:
+        """Count a change. Returns the part of its work that `listed` does not show."""
+        op, known = item.op, len(self._depths)
+        shape = _SHAPES[type(op)]
+        # It deletes the results that it acknowledges. The first item of a session is bounded by machine.FORGET_MAX.
+        units: float = max(item.acked_seq - self._acked.get(item.session, item.acked_seq), 0) >> 4
+        self._acked[item.session] = item.acked_seq
+        try:
+            walks = self._enter(shape, op) if shape.parents else 0
+            if shape.charged:
+                walks, units = walks + 1, units + self._of_names(getattr(op, shape.charged))
+            if shape.moves:
+                units += self._of_rename(op)
+            if shape.estimate is not None:
+                units += shape.estimate(self, op)
+        except CorruptState:
+            return 0  # applying the change will report the corruption
+        self.levels = min(self._deepest + self._moved, len(self._depths))
+        units += max(len(self._depths) - known - 1, 0) * _ACCOUNT + walks * max(self.levels + self._earlier_levels, 0) * _LEVEL
+        self.units += units + (listed(op) if shape.lists else 0)
+        return units
+
+    def add_record(self, record: ops.MirrorRecord) -> None:
+        """Count an entry of a mirror's source. Each reads and writes its accounts anew."""
+        for item in record.entry.items:
+            self.add(item)
+        self.units += max(self.levels + self._earlier_levels, 0) * _ACCOUNT
+
+    def _coming(self, prefix: bytes, more: int = 0) -> int:
+        """How many records the changes so far may add under a prefix. The current one may add `more`."""
+        found = sum([added.get(prefix, 0) for added in self._all_added])
+        if more:
+            self.added[prefix] = self.added.get(prefix, 0) + more
+        return found
+
+    # --- directories ---
+
+    def _enter(self, shape: _Shape, op: Any) -> int:
+        """Find the depths of the directories in which an operation uses names. Returns how many these are."""
+        parents, limit = set(), len(self._depths) + 2 * ancestors.REACH  # an operation with more is refused
+        for part in getattr(op, shape.each) if shape.each else (op,):
+            for name in shape.parents:
+                parents.add(parent := getattr(part, name, 0))
+                if parent not in self._depths and len(self._depths) <= limit:
+                    self._depth(parent)
+        if shape.links:
+            self._coming(keys.links(op.ino), 1)
+        if shape.removes:  # a file with a backlog charges the directory of its last name
+            parent, name = (op.parent2, op.name2) if shape.moves else (op.parent, op.name)
+            entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
+            if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
+                for other, _ in islice(ancestors.links_of(self._txn, entry.ino), 2):
+                    self._depth(other)
+        return len(parents)
+
+    def _depth(self, ino: int) -> int:
+        """The depth of a directory. One that does not exist may be the deepest, made by an earlier change."""
+        depths, passed = self._depths, list[int]()
+        while ino not in depths:
+            value = self._txn.get(keys.tree(ino))
+            if value is None or len(passed) not in ancestors.LEVELS:
+                depths[ino] = self._deepest + 1
+                break
+            passed.append(ino)
+            ino = codec.parent_of_account(value)
+        depth = depths[ino]
+        for one in reversed(passed):
+            depths[one] = depth = depth + 1
+        self._deepest = max(self._deepest, depth)
+        return depth
+
+    def _of_rename(self, op: ops.Rename) -> float:
+        """The work of taking a tree to another directory, which may search it for its height."""
+        if op.parent == op.parent2:
+            return 0
+        depth = max(self._depth(op.parent), self._depth(op.parent2))
+        self._moved += depth
+        units = 3 * max(depth - _LEVELS_FREE, 0) * _LEVEL
+        for parent, name in ((op.parent, op.name), (op.parent2, op.name2)):
+            entry = directory.find(self._txn, parent, name[: NAME_MAX + 1])
+            if entry is not None and (value := self._txn.get(keys.tree(entry.ino))) is not None:
+                units += max(codec.decode_account(value).height - _LEVELS_FREE, 0) * _ACCOUNT
+        return units
+
+    def _of_names(self, ino: int) -> float:
+        """The work of charging an inode to the directories of its further names."""
+        inode = footprint.find(self._txn, ino)
+        names, limit = self._coming(keys.links(ino)), len(self._depths) + ancestors.REACH
+        for parent in ancestors.parents_of(self._txn, inode) if inode is not None else ():
+            self._depth(parent)
+            names += 1
+            if len(self._depths) + names > limit:
+                break
+        if names < 2:
+            return 0
+        levels = min(names * (self._deepest + self._moved), len(self._depths)) + self._earlier_levels + _LEVELS_FREE
+        return names * _NAME + 4 * levels * _LEVEL
+
+    # --- extents and locks ---
+
+    def _extents(self, ino: int, offset: int, length: int, more: int = 0) -> int:
+        """The extents in the chunks of a range, or enough to fill the log."""
+        count = self._coming(keys.chunks(ino), more)
+        first, last = min(offset, FILE_SIZE_MAX) // CHUNK_BYTES, (offset + length) // CHUNK_BYTES
+        for key, value in self._txn.scan(keys.chunks(ino), keys.chunk(ino, first - 1) if first else b""):
+            if count > 2 * WORK_MAX or key > keys.chunk(ino, min(last, 2**32 - 1)):
+                break
+            count += _CHUNK_EXTENTS + len(value) // RECORD_BYTES
+        return count
+
+    def of_commit(self, op: ops.CommitSlices) -> int:
+        chunks = {one.chunk for one in op.slices}
+        if op.append and (inode := footprint.find(self._txn, op.ino)) is not None:
+            chunks = {inode.size // CHUNK_BYTES}
+        count = self._coming(keys.chunks(op.ino), 2 * len(op.slices))
+        for chunk in islice(chunks, 128):  # a commit with more is refused
+            count += len(self._txn.get(keys.chunk(op.ino, chunk)) or b"") // RECORD_BYTES
+        return count // (32 if op.append else 4)  # an append frees nothing
+
+    def of_setattr(self, op: ops.SetAttr) -> int:
+        return self._extents(op.ino, op.size, FILE_SIZE_MAX) // 2 if op.valid & _SIZE else 0
+
+    def of_fallocate(self, op: ops.Fallocate) -> int:
+        count = self._extents(op.ino, op.offset, FILE_SIZE_MAX)  # a shift moves all that follows
+        self._coming(keys.chunks(op.ino), 2 + count)
+        return count // 2 + min(op.length // CHUNK_BYTES, WORK_MAX)
+
+    def of_copy(self, op: ops.CopyRange) -> int:
+        count = self._extents(op.ino, op.offset, op.length) + _CHUNK_EXTENTS * min(op.length // CHUNK_BYTES, WORK_MAX)
+        return (count + self._extents(op.ino2, op.offset2, op.length, count)) // 2
+
+    def of_compaction(self, op: ops.CompactChunk) -> int:
+        return self._extents(op.ino, op.chunk * CHUNK_BYTES, 0, 2 * len(op.ranges)) // 2
+
+    def of_lock(self, op: ops.SetLock) -> int:
+        key = keys.locks(op.ino, op.kind & 1)
+        return (self._coming(key, 1) + len(self._txn.get(key) or b"") // _LOCK_BYTES) // 4 + (32 if op.wait else 0)
+
+    def of_close(self, op: ops.CloseSession) -> int:
+        value = self._txn.get(keys.session_acked(op.session))
+        if lock_table.count(self._txn, op.session) or (value is not None and codec.decode_acked(value).dormant == CLOSING):
+            return WORK_MAX // 2
+        return 2 + sum(1 for _ in islice(self._txn.scan(keys.results(op.session)), WORK_MAX)) // 2
+
+
+_ESTIMATES: Final[dict[type, Callable[[Work, Any], int]]] = {
+    ops.CommitSlices: Work.of_commit,
+    ops.SetAttr: Work.of_setattr,
+    ops.Fallocate: Work.of_fallocate,
+    ops.CopyRange: Work.of_copy,
+    ops.CompactChunk: Work.of_compaction,
+    ops.SetLock: Work.of_lock,
+    ops.CloseSession: Work.of_close,
+    ops.CancelLock: lambda _, op: WORK_MAX // 4,
+    **dict.fromkeys((ops.Repack, ops.LoadNodes, ops.GrowClone), lambda _, op: WORK_MAX),
+    ops.SetXattr: lambda _, op: len(op.value) // (128 if op.name in NAMES else 4096),
+    ops.AllocateIds: lambda _, op: 8 + op.count // 4096,
+}
+
+
+class _Shape(NamedTuple):
+    """What the fields and the declaration of an operation tell about its work."""
+
+    lists: tuple[str, ...]
+    parents: tuple[str, ...]  # the fields that name a directory
+    each: str  # the list whose elements have these fields; empty if the operation itself has them
+    charged: str  # the field with an inode from which it walks up
+    links: bool  # it gives `ino` another name
+    removes: bool  # one name
+    moves: bool  # one name, from `parent` to `parent2`
+    estimate: Callable[[Work, Any], int] | None
+
+
+def _shape(op: Any) -> _Shape:
+    types, does = {one.name: str(one.type) for one in fields(op)}, op.declared.does
+    many = [use for use in (op.declared.sent.uses if op.declared.sent else ()) if isinstance(use, ByName) and use.each]
+    inodes = [name for name in ("ino", "ino2") if name in types]
+    return _Shape(
+        lists=tuple(name for name, text in types.items() if text.startswith("tuple[")),
+        parents=tuple(use.field for use in many) or tuple(name for name in ("parent", "parent2") if name in types),
+        each=many[0].each if many else "",
+        charged=inodes[-1] if inodes and does & (Does.RESIZE | Does.SUM_UP) else "",
+        links="ino" in types and Does.ADD_NAME in does and Does.MAKE_INODE not in does,
+        removes="name" in types and Does.REMOVE_NAME in does,
+        moves="name2" in types,
+        estimate=_ESTIMATES.get(op),
+    )
+
+
+_SHAPES: Final = {op: _shape(op) for op in OPERATIONS.values()}
