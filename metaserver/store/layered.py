@@ -39,26 +39,36 @@ from keelfs.metaserver.store.view import BaseData, View
 
 _T = TypeVar("_T")
 
-#: Limits of the cache of reads: keys, and bytes of a value. Inodes fit.
+#: Limits for what reads add to the cache: keys, and bytes of a value. Inodes fit. Writes leave it with the hot layer.
 _READS_MAX: Final = 1024
 _READ_BYTES_MAX: Final = 128
 
 
+class _Cache(dict[bytes, bytes | None]):
+    """A dict that gets a missing value from a function of its owner. A hit runs no Python code."""
+
+    __slots__ = ("__missing__",)
+    __missing__: Callable[[bytes], bytes | None]
+
+
 class LayeredStore:
-    """Implements api.Store, and so the core's WriteTxn. `put` and `delete` are the hot layer's own methods."""
+    """Implements api.Store, and so the core's WriteTxn. `get` is the cache's own method, `put` and `delete` the hot layer's."""
 
     def __init__(self, disk: LmdbStore) -> None:
         self._disk = disk
         self._resident = ResidentReads(disk, disk.data_path)
         self._bottom: ReadTxn = disk  # one of these two
-        self._hot = Overlay()
+        # Most operations ask for the same few keys, often missing ones: fence, trash, ... The hot layer writes through.
+        self._recent = _Cache()
+        self._recent.__missing__ = self._read
+        self._hot = Overlay(self._recent)
         self._frozen: Overlay | None = None
-        # Recent reads below the hot layer. Most operations ask for the same few keys, often missing ones: fence, trash, ...
-        self._reads: dict[bytes, bytes | None] = {}
-        self._index_applied = self._index_frozen = disk.index
-        self._digest = self._digest_frozen = disk.digest
+        self.index_applied = self._index_frozen = disk.index
+        self.digest = self._digest_frozen = disk.digest
         #: Called at the end of each entry with its written keys and values, which it must not keep.
         self.on_written: Callable[[Sequence[bytes]], None] | None = None
+        self.writes: Final[Sequence[bytes]] = self._hot.trace
+        self.get = self._recent.__getitem__
         self.put = self._hot.put
         self.delete = self._hot.delete
 
@@ -68,16 +78,8 @@ class LayeredStore:
         return cls(LmdbStore.open(directory, map_bytes=map_bytes, create=create, has_log=has_log))
 
     @property
-    def index_applied(self) -> int:
-        return self._index_applied
-
-    @property
     def index_durable(self) -> int:
         return self._disk.index
-
-    @property
-    def digest(self) -> bytes:
-        return self._digest
 
     @property
     def dirty_keys(self) -> int:
@@ -105,13 +107,7 @@ class LayeredStore:
     @property
     def is_clean(self) -> bool:
         """Whether a checkpoint now would change nothing."""
-        return self._frozen is None and not self._hot.changes and self._index_applied == self._disk.index
-
-    def get(self, key: bytes) -> bytes | None:
-        value = self._hot.changes.get(key, ABSENT)
-        if value is ABSENT:
-            value = self._reads.get(key, ABSENT)
-        return self._below(key) if value is ABSENT else value
+        return self._frozen is None and not self._hot.changes and self.index_applied == self._disk.index
 
     def scan(self, prefix: bytes, after: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
         if not prefix or prefix[0] == RESERVED_BYTE or len(prefix) > KEY_MAX:
@@ -154,17 +150,13 @@ class LayeredStore:
                 spool.path.unlink()
 
     def mark_applied(self, index: int) -> None:
-        check_applied(self._index_applied, index)
+        check_applied(self.index_applied, index)
         hot = self._hot
-        self._digest = fold(self._digest, index, hot.trace)
+        self.digest = fold(self.digest, index, hot.trace)
         if self.on_written is not None:
             self.on_written(hot.trace)
         hot.settle()
-        self._index_applied = index
-
-    @property
-    def writes(self) -> Sequence[bytes]:
-        return self._hot.trace
+        self.index_applied = index
 
     def take_back(self) -> list[bytes]:
         writes = self._hot.trace.copy()
@@ -172,32 +164,31 @@ class LayeredStore:
         return writes
 
     def skip(self, index: int) -> None:
-        check_applied(self._index_applied, index)
+        check_applied(self.index_applied, index)
         self._require_whole()
-        self._index_applied = index
+        self.index_applied = index
 
     def view(self) -> View:
         self._require_whole()
         hot, frozen = self._hot.changes, self._frozen
         changes = {**frozen.changes, **hot} if frozen is not None else dict(hot)
-        return View(self._disk.reader(), changes, self._index_applied, self._digest)
+        return View(self._disk.reader(), changes, self.index_applied, self.digest)
 
     def receive(self, index: int, digest: bytes) -> IncomingFile:
-        check_applied(self._index_applied, index)
+        check_applied(self.index_applied, index)
         check_digest(digest)
         return self._disk.receive(index, digest)
 
     def adopt(self, incoming: Incoming) -> None:
         if not isinstance(incoming, IncomingFile):
             raise TypeError(f"not made by `receive`: {incoming!r}")
-        check_applied(self._index_applied, incoming.index)
+        check_applied(self.index_applied, incoming.index)
         self._resident.forget()
         self._disk.adopt(incoming)
         self._hot.detach()
-        self._reads.clear()
         self._frozen = None
-        self._index_applied = self._index_frozen = self._disk.index
-        self._digest = self._digest_frozen = self._disk.digest
+        self.index_applied = self._index_frozen = self._disk.index
+        self.digest = self._digest_frozen = self._disk.digest
 
     def freeze(self) -> None:
         """Freeze the hot layer. Raises RuntimeError when an entry was applied in part."""
@@ -245,7 +236,7 @@ class LayeredStore:
     def write_anew(self) -> None:
         """Write the state into a new, compact file, after most of it was deleted. Blocks. Raises StoreError, which leaves the
         state unchanged."""
-        incoming = self.receive(self._index_applied, self._digest)
+        incoming = self.receive(self.index_applied, self.digest)
         try:
             pairs = self.full_scan()
             while run := list(islice(pairs, STRETCH_KEYS)):
@@ -269,27 +260,27 @@ class LayeredStore:
         return self._disk.stat()
 
     def close(self) -> None:
-        self._reads.clear()
+        self._recent.clear()
         self._resident.forget()
         self._disk.close()
 
-    def _below(self, key: bytes) -> bytes | None:
-        """Read a value below the hot layer, and cache it."""
-        reads, frozen = self._reads, self._frozen
-        value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._bottom.get(key)
+    def _read(self, key: bytes) -> bytes | None:
+        """Read a value from the layers, and cache it."""
+        value, frozen, recent = self._hot.changes.get(key, ABSENT), self._frozen, self._recent
+        if value is ABSENT:
+            value = frozen.changes[key] if frozen is not None and key in frozen.changes else self._bottom.get(key)
         if value is None or len(value) <= _READ_BYTES_MAX:
-            if len(reads) >= _READS_MAX:
-                reads.clear()
-            reads[key] = value
+            if len(recent) >= _READS_MAX:
+                recent.clear()
+            recent[key] = value
         return value
 
     def _take_hot(self) -> Overlay:
         self._require_whole()
-        self._index_frozen = self._index_applied
-        self._digest_frozen = self._digest
-        self._reads.clear()
+        self._index_frozen = self.index_applied
+        self._digest_frozen = self.digest
         return self._hot.detach()
 
     def _require_whole(self) -> None:
         if self._hot.trace:
-            raise RuntimeError(f"the entry after {self._index_applied} was applied in part")
+            raise RuntimeError(f"the entry after {self.index_applied} was applied in part")

@@ -25,24 +25,12 @@ class MemoryStore:
         self._values: dict[bytes, bytes] = {}
         self._keys: list[bytes] = []
         self._writes = 0
-        self._index_applied = 0
-        self._index_durable = 0
-        self._digest = NO_DIGEST
+        self.index_applied = 0
+        self.index_durable = 0
+        self.digest = NO_DIGEST
         self._trace: list[bytes] = []
         self._replaced: list[tuple[bytes, bytes | None]] = []
         self.on_written: Callable[[Sequence[bytes]], None] | None = None  # as in LayeredStore
-
-    @property
-    def index_applied(self) -> int:
-        return self._index_applied
-
-    @property
-    def index_durable(self) -> int:
-        return self._index_durable
-
-    @property
-    def digest(self) -> bytes:
-        return self._digest
 
     def get(self, key: bytes) -> bytes | None:
         if not 0 < len(key) <= KEY_MAX:
@@ -67,12 +55,12 @@ class MemoryStore:
         self._trace += (DELETED, key)
 
     def mark_applied(self, index: int) -> None:
-        check_applied(self._index_applied, index)
-        self._digest = fold(self._digest, index, self._trace)
+        check_applied(self.index_applied, index)
+        self.digest = fold(self.digest, index, self._trace)
         if self.on_written is not None:
             self.on_written(self._trace)
         self._settle()
-        self._index_applied = index
+        self.index_applied = index
 
     @property
     def writes(self) -> Sequence[bytes]:
@@ -86,16 +74,16 @@ class MemoryStore:
         return writes
 
     def skip(self, index: int) -> None:
-        check_applied(self._index_applied, index)
+        check_applied(self.index_applied, index)
         self._require_whole()
-        self._index_applied = index
+        self.index_applied = index
 
     def view(self) -> View:
         self._require_whole()
-        return View(_Pairs(sorted(self._values.items())), {}, self._index_applied, self._digest)
+        return View(_Pairs(sorted(self._values.items())), {}, self.index_applied, self.digest)
 
     def receive(self, index: int, digest: bytes) -> IncomingPairs:
-        check_applied(self._index_applied, index)
+        check_applied(self.index_applied, index)
         check_digest(digest)
         return IncomingPairs(index, digest)
 
@@ -104,13 +92,13 @@ class MemoryStore:
             raise TypeError(f"not made by `receive`: {incoming!r}")
         if not incoming.finished:
             raise RuntimeError("the incoming state is not finished")
-        check_applied(self._index_applied, incoming.index)
+        check_applied(self.index_applied, incoming.index)
         self._values = incoming.values
         self._keys = sorted(incoming.values)
         self._settle()
         self._writes += 1
-        self._index_applied = self._index_durable = incoming.index
-        self._digest = incoming.digest
+        self.index_applied = self.index_durable = incoming.index
+        self.digest = incoming.digest
         incoming.adopted = True
 
     def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
@@ -137,7 +125,7 @@ class MemoryStore:
 
     def _require_whole(self) -> None:
         if self._trace:
-            raise RuntimeError(f"the entry after {self._index_applied} was applied in part")
+            raise RuntimeError(f"the entry after {self.index_applied} was applied in part")
 
     def _walk(self, prefix: bytes, start: int, writes: int) -> Iterator[tuple[bytes, bytes]]:
         for at in range(start, len(self._keys)):

@@ -47,6 +47,7 @@ _KEYS_FROM: Final = bytes([RESERVED_BYTE + 1])
 
 class Overlay:
     __slots__ = (
+        "_cache",
         "_groups",
         "_heads",
         "_new",
@@ -54,15 +55,17 @@ class Overlay:
         "_sorted_heads",
         "_taken_back",
         "changes",
+        "memory_bytes",
         "replaced",
         "trace",
-        "value_bytes",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, cache: dict[bytes, bytes | None] | None = None) -> None:
+        """`cache`: values that a reader has found in this layer or below it. Writes keep it current."""
+        self._cache = {} if cache is None else cache
         #: The layer itself: what get() of the layers reads.
         self.changes: dict[bytes, bytes | None] = {}
-        self.value_bytes = 0
+        self.memory_bytes = 0  # approximately
         self.trace: list[bytes] = []  # the writes since it was last emptied, as chain.fold wants them
         self.replaced: list[bytes | None] = []  # what this layer had under the key of each of them; ABSENT = nothing
         self._new: list[bytes] = []  # keys that are not in the index yet
@@ -72,11 +75,6 @@ class Overlay:
         self._sorted: dict[bytes, int] = {}  # group -> how many of its keys, from the front, are in order
         self._sorted_heads: dict[int, int] = {}
 
-    @property
-    def memory_bytes(self) -> int:
-        """The approximate memory that the layer uses."""
-        return self.value_bytes + len(self.changes) * KEY_OVERHEAD_BYTES
-
     def put(self, key: bytes, value: bytes) -> None:
         changes = self.changes
         old = changes.get(key, ABSENT)
@@ -84,11 +82,11 @@ class Overlay:
             if key < _KEYS_FROM or len(key) > KEY_MAX:
                 check_key(key)
             self._new.append(key)
-            self.value_bytes += len(value)
+            self.memory_bytes += len(value) + KEY_OVERHEAD_BYTES
         else:
-            self.value_bytes += len(value) - len(old or b"")
+            self.memory_bytes += len(value) - len(old or b"")
         self.replaced.append(old)
-        changes[key] = value
+        changes[key] = self._cache[key] = value
         trace = self.trace
         trace.append(key)
         trace.append(value)
@@ -100,10 +98,11 @@ class Overlay:
             if key < _KEYS_FROM or len(key) > KEY_MAX:
                 check_key(key)
             self._new.append(key)
+            self.memory_bytes += KEY_OVERHEAD_BYTES
         elif old is not None:
-            self.value_bytes -= len(old)
+            self.memory_bytes -= len(old)
         self.replaced.append(old)
-        changes[key] = None
+        changes[key] = self._cache[key] = None
         self.trace += (DELETED, key)
 
     def settle(self) -> None:
@@ -115,16 +114,18 @@ class Overlay:
     def take_back(self) -> None:
         """Undo the writes since `settle`."""
         self._index()
+        self._cache.clear()
         changes, trace = self.changes, self.trace
         for at in reversed(range(len(self.replaced))):
             first, second = trace[2 * at : 2 * at + 2]
             key = second if first == DELETED else first
             old = self.replaced[at]
-            self.value_bytes -= len(changes.pop(key) or b"")
+            self.memory_bytes -= len(changes.pop(key) or b"")
             if old is ABSENT:
                 self._taken_back.add(key)
+                self.memory_bytes -= KEY_OVERHEAD_BYTES
             else:
-                self.value_bytes += len(old or b"")
+                self.memory_bytes += len(old or b"")
                 changes[key] = old
         self.settle()
 
@@ -147,9 +148,11 @@ class Overlay:
         return ((key, changes[key]) for key in chain((first,), keys))
 
     def detach(self) -> Overlay:
-        """Move everything into a new layer, which is returned, and become empty. Bound methods of this object stay valid."""
+        """Move everything into a new layer, which is returned, and become empty. `trace` and bound methods stay valid."""
         other = Overlay()
-        for name in Overlay.__slots__:
+        self._cache.clear()
+        self.trace.clear()
+        for name in set(Overlay.__slots__) - {"_cache", "trace"}:
             mine = getattr(self, name)
             setattr(self, name, getattr(other, name))
             setattr(other, name, mine)
@@ -166,7 +169,7 @@ class Overlay:
 
     def dissolve(self) -> None:
         """Free the layer's memory in steps with pauses. Doing it at once would stop every thread for milliseconds."""
-        for part in (self.changes, self._groups, self._sorted):
+        for part in (self._cache, self.changes, self._groups, self._sorted):
             while part:
                 for _ in range(min(len(part), STRETCH_KEYS)):
                     part.popitem()
