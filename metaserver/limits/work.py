@@ -6,7 +6,7 @@ module finds the small requests that are much work. It need not be exact, and an
 
     an operation's work comes from                  found by
     the lists in it                                 its fields
-    the directories above it, a file's other names  its fields and its declaration
+    the directories above it, a file's other names  its fields and its declaration, or those of its steps
     the extents or locks of its file                a function in _ESTIMATES
 """
 
@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from keelfs.core import codec, footprint, keys
 from keelfs.core import entry as ops
 from keelfs.core.data.extents import RECORD_BYTES
-from keelfs.core.declaration import ByName, Does
+from keelfs.core.declaration import Does
 from keelfs.core.errors import CorruptState
 from keelfs.core.inode import ancestors
 from keelfs.core.inode.acl import NAMES
@@ -112,9 +112,9 @@ class Work:
     def _enter(self, shape: _Shape, op: Any) -> int:
         """Find the depths of the directories in which an operation uses names. Returns how many these are."""
         parents, limit = set(), len(self._depths) + 2 * ancestors.REACH  # an operation with more is refused
-        for part in getattr(op, shape.each) if shape.each else (op,):
+        for part in getattr(op, shape.steps) if shape.steps else (op,):
             for name in shape.parents:
-                parents.add(parent := getattr(part, name, 0))
+                parents.add(parent := getattr(part, name))
                 if parent not in self._depths and len(self._depths) <= limit:
                     self._depth(parent)
         if shape.links:
@@ -237,7 +237,7 @@ class _Shape(NamedTuple):
 
     lists: tuple[str, ...]
     parents: tuple[str, ...]  # the fields that name a directory
-    each: str  # the list whose elements have these fields; empty if the operation itself has them
+    steps: str  # the list of changes that have these fields; empty if the operation itself has them
     charged: str  # the field with an inode from which it walks up
     links: bool  # it gives `ino` another name
     removes: bool  # one name
@@ -247,12 +247,12 @@ class _Shape(NamedTuple):
 
 def _shape(op: Any) -> _Shape:
     types, does = {one.name: str(one.type) for one in fields(op)}, op.declared.does
-    many = [use for use in (op.declared.sent.uses if op.declared.sent else ()) if isinstance(use, ByName) and use.each]
+    steps = next((name for name, text in types.items() if text in ("tuple[Op, ...]", "tuple[NewFile, ...]")), "")
     inodes = [name for name in ("ino", "ino2") if name in types]
     return _Shape(
         lists=tuple(name for name, text in types.items() if text.startswith("tuple[")),
-        parents=tuple(use.field for use in many) or tuple(name for name in ("parent", "parent2") if name in types),
-        each=many[0].each if many else "",
+        parents=("parent",) if steps else tuple(name for name in ("parent", "parent2") if name in types),
+        steps=steps,
         charged=inodes[-1] if inodes and does & (Does.RESIZE | Does.SUM_UP) else "",
         links="ino" in types and Does.ADD_NAME in does and Does.MAKE_INODE not in does,
         removes="name" in types and Does.REMOVE_NAME in does,

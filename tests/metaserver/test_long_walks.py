@@ -18,6 +18,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.lease.headroom import HeadroomKeeper
 from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.limits import work as work_module
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import follower
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
@@ -89,6 +90,11 @@ async def test_a_lone_change_counts_as_soon_as_others_follow_it(scene):
         await asyncio.sleep(0)
     [lone, following] = [len(hint.items) for _, hint, _ in log.proposed]
     assert lone == 1 < following < 60
+
+
+def test_the_steps_of_an_operation_are_found():
+    """They are recognized by the annotation of their list."""
+    assert sum([bool(shape.steps) for shape in work_module._SHAPES.values()]) == 1  # noqa: SLF001
 
 
 async def test_a_chain_of_directories_that_are_not_applied_yet_is_work(scene):
