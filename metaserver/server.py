@@ -149,11 +149,9 @@ class Server:
         self._prefetcher = Prefetcher(self.store)
         self._applier = Applier(
             self.store,
-            paused=self._checkpointer.paused,
-            overloaded=lambda: self._checkpointer.overloaded,
+            checkpointer=self._checkpointer,
             changelog=changelog,
             waived=waivers.load(config.data_dir),
-            on_applied=self._checkpointer.nudge,
             on_marked=self._on_marked,
             may_pause=True,
             prefetcher=self._prefetcher,

@@ -6,7 +6,7 @@ same way on every replica, its writes are rolled back and it is applied again wi
 
 Images and marks are views of the store between two entries (store/view.py) and do not block it. Installing an image builds
 the new state in another file, in a worker thread, and then replaces the old one in a single step on the event loop. Until then
-the old state answers queries. The replicator holds back entries meanwhile, and `paused` holds back checkpoints.
+the old state answers queries. The replicator holds back entries meanwhile, and the checkpointer pauses.
 
 The log does not know the store's exceptions. Those that leave the state unchanged become an OSError here.
 """
@@ -18,7 +18,7 @@ import errno
 import threading
 import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple, cast
@@ -39,6 +39,7 @@ from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.stepwise import Application, Steps
 from keelfs.metaserver.store import marks, state_copy, state_stream
 from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_digest
+from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull, WouldBlock
 from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.memory_store import MemoryStore
@@ -107,34 +108,29 @@ class Applier:
         store: Store,
         apply: Steps = machine.steps,
         *,
-        paused: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
-        overloaded: Callable[[], bool] = lambda: False,
+        checkpointer: Checkpointer | None = None,
         changelog: Changelog | None = None,
         waived: Collection[int] = (),
-        on_applied: Callable[[], None] = lambda: None,
         on_marked: Callable[[int, bytes], None] = lambda index, payload: None,
         may_pause: bool = False,
         prefetcher: Prefetcher | None = None,
     ) -> None:
-        """`paused`: a context manager that holds back checkpoints; it and `overloaded` belong to the Checkpointer. `changelog`:
-        gets a record of every entry. `waived`: indexes of entries whose failing operations are refused (waivers.py).
-        `on_applied` is called after each entry, and `on_marked` after each marker, on every node. `may_pause`: a costly
-        entry takes several calls of `apply` (stepwise.py). With a `prefetcher`, so does one whose pages are not in memory."""
+        """`changelog`: gets a record of every entry. `waived`: indexes of entries whose failing operations are refused
+        (waivers.py). `on_marked` is called after each marker, on every node. `may_pause`: a costly entry takes several calls of
+        `apply` (stepwise.py). With a `prefetcher`, so does one whose pages are not in memory."""
         self._prefetcher = prefetcher
         self._prefetched = 0  # the index of an entry
         self._may_pause = may_pause
         self._unfinished: Application | None = None
         self.observers: Observers | None = None
         self._on_marked = on_marked
-        self._on_applied = on_applied
         self.last_wall_ns = 0  # the time of day of the last entry that this process has applied
         self._waived = waived
         self._damage = KnownDamage()
         self._changelog = changelog
-        self._overloaded = overloaded
         self._store = store
         self._apply = apply
-        self._paused = paused
+        self._checkpointer = checkpointer
         self._captures: list[StateCapture] = []
         self._marks = Marks()
         self._installing = asyncio.Lock()
@@ -153,21 +149,21 @@ class Applier:
 
     @property
     def overloaded(self) -> bool:
-        return self._overloaded()
+        return self._checkpointer is not None and self._checkpointer.overloaded
 
     def apply(self, index: int, term: int, payload: bytes, hint: object | None) -> Any:
         """Apply one committed entry, notify the observers, and return the results in the order of its items; or
         UNFINISHED, or a future."""
-        store, changelog = self._store, self._changelog
+        store, changelog, prefetcher = self._store, self._changelog, self._prefetcher
         work, self._unfinished = self._unfinished, None
         if work is None or work.entry.index != index:
             entry = Entry(index, *hint) if isinstance(hint, Proposal) else log_format.decode_entry(index, payload)
-            work = Application(store, self._apply, entry)
+            work = Application(store, self._apply, entry, may_pause=self._may_pause)
         entry = work.entry
         counters = volumes.counters(store) if entry.switched and changelog is not None else ()
-        has_failed = False
+        has_failed, may_be_cold = False, index != self._prefetched
         try:
-            if not self._advance(work):
+            if not (prefetcher.attempt(work.advance) if prefetcher and prefetcher.is_on and may_be_cold else work.advance()):
                 self._unfinished = work
                 if self.observers is not None:
                     self.observers.on_costly(entry.items, work.costs)
@@ -194,13 +190,9 @@ class Applier:
             work.add_rest()
             if work.costs:
                 self.observers.on_costly(entry.items, work.costs)
-        self._on_applied()
+        if self._checkpointer is not None:
+            self._checkpointer.nudge()
         return results
-
-    def _advance(self, work: Application) -> bool:
-        if self._prefetcher is None or not self._prefetcher.is_on or work.entry.index == self._prefetched:
-            return work.advance(may_pause=self._may_pause)
-        return self._prefetcher.attempt(partial(work.advance, may_pause=self._may_pause))
 
     def _prefetch(self, work: Application) -> asyncio.Future[None]:
         """Undo the attempt. Threads apply the remaining items to buffers, only to read their pages."""
@@ -274,7 +266,7 @@ class Applier:
 
         Open views end: reading a capture or computing a mark fails meanwhile.
         """
-        async with self._installing, self._paused():
+        async with self._installing, self._checkpointer.paused() if self._checkpointer is not None else nullcontext():
             check_applied(self._store.index_applied, index)
             check_digest(digest)
             incoming = await self._receive(index, digest, chunks)

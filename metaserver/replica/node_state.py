@@ -36,18 +36,12 @@ class NodeState:
     """`cluster`: None on a single node."""
 
     def __init__(
-        self,
-        directory: Path,
-        applier: Applier,
-        cluster: ClusterControl | None,
-        identity: Callable[[], NodeIdentity],
-        clock_ns: Callable[[], int] = time.time_ns,
+        self, directory: Path, applier: Applier, cluster: ClusterControl | None, identity: Callable[[], NodeIdentity]
     ) -> None:
         self._directory = directory
         self._applier = applier
         self._cluster = cluster
         self._identity = identity
-        self._clock_ns = clock_ns
         self._disk = RealDisk()
         self._marked = -1
 
@@ -94,7 +88,7 @@ class NodeState:
                 Membership(),
                 capture.digest,
                 "single node",
-                self._clock_ns(),
+                time.time_ns(),
             )
             path = directory / file_name(header.index, header.term)
             await asyncio.to_thread(write, self._disk, str(path), header, capture.chunks())

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol
 
+from keelfs.base.clock import Alarm
 from keelfs.raft.answers import Done, settle
 from keelfs.raft.errors import OutcomeUnknown, ReplicationError
 
@@ -48,7 +49,7 @@ class Barrier:
         self._scheduled = False
         self._rounds: dict[int, tuple[float, list[Reached]]] = {}  # by number, oldest first: deadline and waiters
         self._numbers = itertools.count()
-        self._timer: asyncio.TimerHandle | None = None  # one for all rounds
+        self._alarm = Alarm(self._expire)  # one for all rounds
         self._closed: ReplicationError | None = None
 
     @property
@@ -70,8 +71,7 @@ class Barrier:
     def close(self, error: ReplicationError) -> None:
         """Fail all present and future waiters with `error`."""
         self._closed = error
-        if self._timer is not None:
-            self._timer.cancel()
+        self._alarm.close()
         self._waiting[:0] = [reached for _, waiting in self._rounds.values() for reached in waiting]
         self._rounds.clear()
         self._schedule()
@@ -89,8 +89,7 @@ class Barrier:
             return
         number = next(self._numbers)
         self._rounds[number] = (self._loop.time() + self._wait_max_s, waiting)
-        if self._timer is None:
-            self._timer = self._loop.call_later(self._wait_max_s, self._expire)
+        self._alarm.set(self._wait_max_s)
         try:
             self._confirm(partial(self._ended, number))
         except Exception as bug:
@@ -99,10 +98,9 @@ class Barrier:
 
     def _expire(self) -> None:
         """End the rounds that are overdue, and wait for the oldest of the others."""
-        self._timer = None
         for number, (deadline, _) in tuple(self._rounds.items()):
             if deadline > self._loop.time():
-                self._timer = self._loop.call_at(deadline, self._expire)
+                self._alarm.set(deadline - self._loop.time())
                 return
             self._ended(number, NoQuorum(f"no majority of the cluster has answered for {self._wait_max_s:g} s"))
 

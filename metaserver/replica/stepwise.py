@@ -28,9 +28,6 @@ class _Target:
 
     __slots__ = ("delete", "get", "put", "scan")
 
-    def __init__(self, txn: WriteTxn) -> None:
-        self.switch(txn)
-
     def switch(self, txn: WriteTxn) -> None:
         self.get, self.scan, self.put, self.delete = txn.get, txn.scan, txn.put, txn.delete
 
@@ -38,17 +35,16 @@ class _Target:
 class Application:
     """Call `advance` until it returns True. `costs`: the CPU seconds of the last step's costly operations, by position."""
 
-    __slots__ = ("_apply", "_began_cpu_s", "_began_s", "_buffer", "_steps", "_store", "_target", "costs", "entry", "results")
-
-    def __init__(self, store: Store, apply: Steps, entry: Entry) -> None:
+    def __init__(self, store: Store, apply: Steps, entry: Entry, *, may_pause: bool) -> None:
         self.entry: Final = entry
         self.results: list[Result] = []
         self.costs: dict[int, float] = {}
-        self._store, self._apply, self._target = store, apply, _Target(store)
+        self._store, self._apply, self._may_pause, self._target = store, apply, may_pause, _Target()
+        self._target.switch(store)
         self._buffer: RecordingBuffer | None = None
         self._steps: Iterator[Result | None] | None = None
 
-    def advance(self, *, may_pause: bool) -> bool:
+    def advance(self) -> bool:
         """One step. Returns whether the store has the whole entry. Raises what the core raises."""
         last_s = self._began_s = perf_counter()
         cpu_s = self._began_cpu_s = WATCHDOG.cpu_s()
@@ -58,7 +54,7 @@ class Application:
             self._steps = iter(self._apply(self._target, self.entry))
         for result in self._steps:
             if result is None:
-                if may_pause and perf_counter() - self._began_s > STEP_S and self._pauses_saving():
+                if self._may_pause and perf_counter() - self._began_s > STEP_S and self._pauses_saving():
                     return False
                 continue
             results.append(result)
@@ -68,7 +64,7 @@ class Application:
                 before_s, cpu_s = cpu_s, WATCHDOG.cpu_s()
                 costs[len(results) - 1] = cost_s = min(took_s, cpu_s - before_s)
                 spent_s, largest_s = spent_s + cost_s, max(largest_s, cost_s)
-                if may_pause and self._pauses(spent_s, largest_s):
+                if self._may_pause and self._pauses(spent_s, largest_s):
                     return False
         if self._buffer is not None:
             self._buffer.replay()

@@ -98,8 +98,8 @@ def test_a_node_pauses_while_it_saves_and_shows_nothing_of_the_entry(monkeypatch
     monkeypatch.setattr(stepwise, "STEP_S", -1)
     whole, paused = Deep(1), Deep(1)
     whole.do(whole.changes()[0])
-    work, steps = stepwise.Application(paused.store, machine.steps, paused.entry(paused.changes()[0])), 1
-    while not work.advance(may_pause=True):
+    work, steps = stepwise.Application(paused.store, machine.steps, paused.entry(paused.changes()[0]), may_pause=True), 1
+    while not work.advance():
         assert not paused.store.writes
         steps += 1
     paused.store.mark_applied(work.entry.index)

@@ -46,12 +46,10 @@ class Node:
     def __init__(self, store: Store, seed: int = 1) -> None:
         self.store = store
         self.checkpointer: Checkpointer | None = None
-        paused = {}
         if isinstance(store, LayeredStore):
             self.checkpointer = Checkpointer(store, on_durable=lambda _: None, on_failed=self._on_failed)
-            paused = {"paused": self.checkpointer.paused}
         self.failures: list[StoreError] = []
-        self.applier = Applier(store, write_all, **paused)
+        self.applier = Applier(store, write_all, checkpointer=self.checkpointer)
         self.model: dict[bytes, bytes] = {}
         self.history: dict[int, dict[bytes, bytes]] = {0: {}}
         self.rng = random.Random(seed)
