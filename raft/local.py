@@ -54,6 +54,7 @@ class _Proposal(NamedTuple):
     payload: bytes
     hint: object | None
     done: Done
+    size: int  # in the log
 
 
 class LocalReplicator:
@@ -87,7 +88,7 @@ class LocalReplicator:
         self._syncing: list[_Proposal] = []
         self._durable: deque[tuple[int, _Proposal]] = deque()  # entries to apply, with their indexes
         self._applying = False
-        self._scheduled = False
+        self._scheduled: asyncio.Handle | None = None  # a flush
         self._stopped: str | None = "the replicator was not started"
         self._failed = False
         self._drained: asyncio.Future[None] | None = None
@@ -192,7 +193,7 @@ class LocalReplicator:
         ):
             done(Refused(errno.EAGAIN, f"{len(self._queue)} entries wait for the log; try again later"))
         else:
-            self._queue.append(_Proposal(payload, hint, done))
+            self._queue.append(_Proposal(payload, hint, done, size))
             self._queue_bytes += size
             self._flush_soon()
 
@@ -245,15 +246,13 @@ class LocalReplicator:
     # -- one batch -----------------------------------------------------------------------------------------------------------
 
     def _flush_soon(self) -> None:
-        if not self._scheduled and not self._syncing:
-            self._scheduled = True
-            self._loop.call_soon(self._flush_if_due)
-
-    def _flush_if_due(self) -> None:
-        self._scheduled = False
-        self.flush()
+        if self._scheduled is None and not self._syncing:
+            self._scheduled = self._loop.call_soon(self.flush)
 
     def flush(self) -> None:
+        if self._scheduled is not None:
+            self._scheduled.cancel()
+            self._scheduled = None
         wal = self._wal
         if self._syncing or not self._queue or wal is None:
             return
@@ -274,7 +273,7 @@ class LocalReplicator:
         batch: list[_Proposal] = []
         size = 0
         while waiting and len(batch) < self._options.batch_entries_max:
-            more = record_size(len(waiting[0].payload))
+            more = waiting[0].size
             if batch and size + more > remaining:
                 break
             batch.append(waiting.popleft())
@@ -318,7 +317,7 @@ class LocalReplicator:
         self._applying = True
         apply, durable = self._state.apply, self._durable
         while durable:
-            index, (payload, hint, done) = durable[0]
+            index, (payload, hint, done, _) = durable[0]
             try:
                 result = apply(index, TERM, payload, hint)
                 if result is UNFINISHED:

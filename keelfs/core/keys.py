@@ -250,6 +250,7 @@ volume: Final = partial(_VOLUME, VOLUME)
 ledger: Final = partial(_VOLUME, LEDGER)
 load: Final = partial(_VOLUME, LOAD)
 quarantine: Final = partial(_VOLUME, QUARANTINE)
+move: Final = partial(struct.Struct(">2sI").pack, MOVES)
 acl: Final = partial(_ONE, ACL)
 locks: Final = partial(_LOCKS, LOCKS)
 locked_by: Final = partial(_LOCKED_BY, LOCKED_BY)
@@ -298,10 +299,6 @@ def junction(volume: int, target: str) -> bytes:
 
 def acl_number(digest: bytes) -> bytes:
     return ACL_NUMBER + digest
-
-
-def move(volume: int) -> bytes:
-    return MOVES + _U32.pack(volume)
 
 
 def received(volume: int) -> bytes:

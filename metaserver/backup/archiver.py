@@ -155,7 +155,7 @@ class Archiver:
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Follow an applied entry. What the leader logs by itself while nothing happens goes along with the next change."""
-        if not all(_is_idle(item.op) for item in items):
+        if not all(map(_is_idle, items)):
             self.want_all()
 
     def want_all(self) -> None:
@@ -402,8 +402,8 @@ class Archiver:
                     await self._news.wait()
 
 
-def _is_idle(op: ops.Op) -> bool:
-    kind = type(op)
+def _is_idle(item: Item) -> bool:
+    kind = type(op := item.op)
     return kind is ops.NoteMirror or kind is ops.NoteRehearsal or (kind is ops.Reap and op == ops.Reap((), 1))
 
 

@@ -87,7 +87,10 @@ class Mirrors:
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Count the entries that a mirror could lack."""
-        self._changes += any(type(item.op) is not ops.NoteMirror for item in items)
+        for item in items:
+            if type(item.op) is not ops.NoteMirror:
+                self._changes += 1
+                return
 
     async def report(
         self, cluster: str, source: str, index: int, now_ns: int, *, through: str = "", node: str = "", held: Holdings = NOTHING

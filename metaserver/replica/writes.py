@@ -383,14 +383,11 @@ class Writes:
     def _schedule(self) -> None:
         if not self._scheduled and len(self._in_progress) < self._limits.entries_in_progress:
             self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._submit_scheduled)
-
-    def _submit_scheduled(self) -> None:
-        self._scheduled = False
-        self._submit_entries()
+            asyncio.get_running_loop().call_soon(self._submit_entries)
 
     def _submit_entries(self) -> None:
         """Submit the next operations, one entry for each volume, and have them synced together."""
+        self._scheduled = False
         if not (self._queue or self._deferred):  # as after most flushes of a replicator that syncs in its thread
             return
         if self._ended or self._replicator.busy or len(self._in_progress) >= self._limits.entries_in_progress:
@@ -409,17 +406,9 @@ class Writes:
         try:
             for number, volume, part in entries:
                 self._submit_entry(number, volume, part)
-        except Exception as error:
-            self._break(error)
-            return
-        if work is not None and work.units >= WORK_MAX:  # the estimate was long too, and a single node applies at once
-            asyncio.get_running_loop().call_soon(self._flush)
-        else:
-            self._flush()
-
-    def _flush(self) -> None:
-        try:
-            self._replicator.flush()
+            # A long estimate ends the step, because a single node applies at once. The sync then starts in the next one.
+            if work is None or work.units < WORK_MAX:
+                self._replicator.flush()
         except Exception as error:
             self._break(error)
 
