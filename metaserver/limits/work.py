@@ -143,7 +143,7 @@ class Work:
         self._deepest = max(self._deepest, depth)
         return depth
 
-    def _of_rename(self, op: ops.Rename) -> float:
+    def _of_rename(self, op: Any) -> float:
         """The work of taking a tree to another directory, which may search it for its height."""
         if op.parent == op.parent2:
             return 0
