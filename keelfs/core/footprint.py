@@ -76,7 +76,6 @@ CREATING: Final = changes_that(Does.MAKE_INODE)
 REMOVING: Final = changes_that(Does.REMOVE_NAME)
 #: Changes in a journal that write to a file.
 WRITING: Final = changes_that(Does.WRITE) & JOURNALED
-_MOVING: Final = changes_that(Does.MOVE_DIRECTORY)
 _STEPS: Final = changes_that(Does.STEP)
 
 _Listing = TypeVar("_Listing", bound=Callable[..., list[Any]])
@@ -117,12 +116,6 @@ def inodes(kind: str, message: Any) -> list[int]:
 def parents(kind: str, message: Any) -> list[int]:
     """The directories whose entries a request uses, each once."""
     return list({getattr(message, field): None for field in FIELDS[kind].parents})
-
-
-@_also_of_runs
-def moving(kind: str, message: Any) -> list[int]:
-    """The directories whose subdirectories a change may move or remove."""
-    return parents(kind, message) if kind in _MOVING else []
 
 
 @_also_of_runs

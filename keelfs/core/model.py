@@ -66,7 +66,7 @@ FIRST_COOKIE: Final = 3
 #: The type of an entry that names a directory.
 DIRECTORY_TYPE: Final = stat.S_IFDIR >> 12
 _REGULAR: Final = stat.S_IFREG >> 12
-_SYMLINK: Final = stat.S_IFLNK >> 12
+SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 
 
 class Inode(NamedTuple):
@@ -105,7 +105,7 @@ class Inode(NamedTuple):
 
     @property
     def is_symlink(self) -> bool:
-        return self.mode >> 12 == _SYMLINK
+        return self.mode >> 12 == SYMLINK_TYPE
 
 
 #: The position of each field. Changing `fields[AT.size]` in a list, and calling `inode_from`, takes a quarter of the time of

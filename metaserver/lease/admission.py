@@ -42,6 +42,7 @@ from keelfs.metaserver.session.streams import Stream
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2
 
+_MOVING: Final = changes_that(Does.MOVE_DIRECTORY) | {"run"}
 _COPYING_TREES: Final = changes_that(Does.COPY_TREE)
 _SUMMING_UP: Final = requests_that(Does.SUM_UP)
 
@@ -334,13 +335,14 @@ class Admission:
         if kind not in footprint.FIELDS or key in self._changes:
             return
         message = getattr(request, kind)
-        parents = footprint.parents(kind, message)
+        names = footprint.names(kind, message)
+        parents = [*dict(names)]
         inodes, charge = footprint.inodes(kind, message), self._charge(stream, request, kind)
-        targets: list[_Target] = [*inodes, *footprint.names(kind, message)]
+        targets: list[_Target] = [*inodes, *names]
         change = self._changes[key] = _Change(
             stream.volume,
             parents + inodes,
-            footprint.moving(kind, message),
+            parents if kind in _MOVING else [],
             targets,
             charge,
             self._written(stream.session, request, kind) if request.at_ns or request.seen else [],

@@ -119,6 +119,7 @@ async def test_a_mount_maps_users_as_the_server_does(tmp_path: Path, uid: int) -
         for message in (*requests_about(there, there, 1).values(), *(pb.SetAttr(ino=there.file, valid=n) for n in range(4096))):
             if (kind := KINDS[message.DESCRIPTOR.name]) in wire.CHANGES:
                 at_mount, at_server = pb.Request(**{kind: message}), pb.Request(**{kind: message})
-                terms.map_user(at_mount, change=True)
+                for single in at_mount.run.steps or [at_mount]:  # a mount maps each change before it joins a run
+                    terms.map_user(single, change=True)
                 guard.check(at_server, kind)
                 assert at_mount == at_server

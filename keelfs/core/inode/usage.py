@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from keelfs.core import codec, keys
 from keelfs.core.codec import Ledger
 from keelfs.core.errors import CorruptState
-from keelfs.core.model import Inode, Limits
+from keelfs.core.model import DIRECTORY_TYPE, SYMLINK_TYPE, Inode, Limits
 from keelfs.core.txn import ReadTxn
 
 UNIT: Final = 4096
@@ -49,9 +49,10 @@ def bytes_of(inode: Inode) -> int:
 
 def cost_of(inode: Inode) -> Cost:
     """The charge for an inode."""
-    if inode.allocated or inode.attribute_bytes or inode.is_symlink:
-        return Cost(bytes_of(inode), 0, 1) if inode.is_dir else Cost(bytes_of(inode), 1, 0)
-    return _EMPTY_DIRECTORY if inode.is_dir else _EMPTY_FILE
+    kind = inode.mode >> 12
+    if inode.allocated or inode.attribute_bytes or kind == SYMLINK_TYPE:
+        return Cost(bytes_of(inode), 0, 1) if kind == DIRECTORY_TYPE else Cost(bytes_of(inode), 1, 0)
+    return _EMPTY_DIRECTORY if kind == DIRECTORY_TYPE else _EMPTY_FILE
 
 
 def exceeds_soft(limits: Limits | None, used: int, inodes: int) -> bool:

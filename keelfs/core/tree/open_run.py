@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
-from keelfs.core import keys
+from keelfs.core import codec, keys
 from keelfs.core.context import Context, load_known
 from keelfs.core.entry import Cred, Result
 from keelfs.core.errors import FsError
@@ -63,7 +63,8 @@ class OpenRun:
         """Open the directory in which a step names an entry. Raises as directory.enter."""
         place = self._open.get(ino)
         if place is None or (place.cred is not cred and place.cred != cred):
-            self.close(ino)
+            if place is not None:
+                self.close(ino)
             place = self._open[ino] = OpenDirectory(directory.enter(self.txn, self.ctx, ino, cred), cred)
             self.work += len(cred.groups) + place.inode.attribute_bytes * bool(place.inode.acl)
         return place
@@ -82,7 +83,7 @@ class OpenRun:
         return load_known(self.txn, ino)
 
     def store(self, inode: Inode) -> None:
-        directory.store(self.txn, inode)
+        self.txn.put(keys.inode(inode.ino), codec.encode_inode(inode))
 
     def touch(self, place: OpenDirectory, subdirs: int = 0, next_cookie: int = 0) -> Inode:
         """Note a change of a directory's entries, as directory.touched does. Returns the directory after it."""
