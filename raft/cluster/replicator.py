@@ -90,7 +90,6 @@ class ClusterReplicator:
     ) -> None:
         self.on_leading: Callable[[bool], None] = lambda leading: None
         self.on_ready: Callable[[], None] = lambda: None
-        self.peer_address = ""
         self._directory = os.fspath(directory)
         self._state = state
         self._options = options
@@ -122,7 +121,7 @@ class ClusterReplicator:
         try:
             await asyncio.to_thread(self._open_files)
             self._make_node()
-            self.peer_address = await self._transport.start(self._options.peer_listen)
+            await self._transport.start(self._options.peer_listen)
         except BaseException:
             with contextlib.suppress(Exception):
                 await self._close()

@@ -8,7 +8,13 @@ Pure decisions: the caller measures and reports. No clock, no I/O here.
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Final, Protocol
+
+_ENTER_S: Final = 0.0007
+_LEAVE_S: Final = 0.001
+_IDLE_S: Final = 0.005
+_WEIGHT: Final = 0.1  # of the last sync in the average
+_INLINE_BYTES_MAX: Final = 256 << 10
 
 
 class SyncPolicy(Protocol):
@@ -19,49 +25,21 @@ class SyncPolicy(Protocol):
         """Record the duration of a sync, wherever it ran."""
 
 
-class FixedPolicy:
-    """Always the same answer: for tests, and for a disk of known speed."""
-
-    def __init__(self, *, inline: bool) -> None:
-        self._inline = inline
-
-    def inline(self, batch_bytes: int, *, idle: bool = False) -> bool:
-        return self._inline
-
-    def observe(self, seconds: float) -> None:
-        pass
-
-
 class AdaptivePolicy:
     """Inline while the moving average of recent syncs is short. Starts in the thread, until the disk has proved fast.
 
     Two thresholds prevent frequent switching. Large batches never run on the loop, because their time grows with their size.
-    An idle loop delays nobody, so it takes syncs of up to `idle_seconds`.
+    An idle loop delays nobody, so it takes syncs of up to _IDLE_S.
     """
 
-    def __init__(
-        self,
-        *,
-        enter_seconds: float = 0.0007,
-        leave_seconds: float = 0.001,
-        idle_seconds: float = 0.005,
-        weight: float = 0.1,
-        inline_bytes_max: int = 256 << 10,
-    ) -> None:
-        if not 0 < enter_seconds <= leave_seconds or not 0 < weight <= 1:
-            raise ValueError("thresholds must be positive and in order, the weight between 0 and 1")
-        self._enter = enter_seconds
-        self._leave = leave_seconds
-        self._idle = idle_seconds
-        self._weight = weight
-        self._inline_bytes_max = inline_bytes_max
+    def __init__(self) -> None:
         self._inline = False
-        self.average_seconds = 2 * leave_seconds
+        self.average_seconds = 2 * _LEAVE_S
 
     def inline(self, batch_bytes: int, *, idle: bool = False) -> bool:
-        fast = self._inline or (idle and self.average_seconds < self._idle)
-        return fast and batch_bytes <= self._inline_bytes_max
+        fast = self._inline or (idle and self.average_seconds < _IDLE_S)
+        return fast and batch_bytes <= _INLINE_BYTES_MAX
 
     def observe(self, seconds: float) -> None:
-        self.average_seconds += self._weight * (seconds - self.average_seconds)
-        self._inline = self.average_seconds < (self._leave if self._inline else self._enter)
+        self.average_seconds += _WEIGHT * (seconds - self.average_seconds)
+        self._inline = self.average_seconds < (_LEAVE_S if self._inline else _ENTER_S)

@@ -110,7 +110,6 @@ class PeerConnection(asyncio.Protocol):
         self.dialed = dialed
         self.proven: str | None = None  # the node in the verified certificate
         self.certificate: Verified | None = None
-        self.secure = context is not None
         self.hello: Hello | None = None  # theirs, once accepted
         self.serial = 0  # assigned by the node with the lower name
         self.why = "the other side closed it"
@@ -118,8 +117,6 @@ class PeerConnection(asyncio.Protocol):
         self.address = "?"
         self.last_contact_at = clock()
         self.pinged_at = clock()
-        self.bytes_in = 0
-        self.bytes_out = 0
         self._owner = owner
         self._name = name
         self._limits = limits
@@ -193,7 +190,6 @@ class PeerConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self.last_contact_at = self._clock()
-        self.bytes_in += len(data)
         if self.state is ConnectionState.CLOSED:
             return
         if self.state is ConnectionState.LINGERING:
@@ -358,7 +354,6 @@ class PeerConnection(asyncio.Protocol):
             except TlsFailed as failed:
                 self.abort(str(failed))
                 return False
-        self.bytes_out += len(data)
         transport.write(data)
         return True
 
@@ -368,7 +363,6 @@ class PeerConnection(asyncio.Protocol):
         if self.state in (ConnectionState.LINGERING, ConnectionState.CLOSED) or transport is None or transport.is_closing():
             return
         if data := self._tls.take():
-            self.bytes_out += len(data)
             transport.write(data)
             if transport.get_write_buffer_size() > self._limits.queue_bytes_max:
                 self.abort("it asks for TLS messages and does not take them")

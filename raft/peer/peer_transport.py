@@ -70,19 +70,6 @@ class PeerLimits:
     book_save_s: float = 30.0
 
 
-@dataclass(slots=True)
-class PeerCounters:
-    """For metrics; they only grow."""
-
-    messages_sent: int = 0
-    messages_received: int = 0
-    messages_dropped: int = 0
-    bytes_sent: int = 0  # with TLS and TCP's payload; of connections that are over
-    bytes_received: int = 0
-    connections: int = 0
-    refusals: int = 0  # of others by us
-
-
 class Consensus(Protocol):
     """The node that the transport serves."""
 
@@ -115,7 +102,6 @@ class PeerTransport:
         """`addresses`: where this node is now. Raises CertificateError when the TLS files are not usable for this node."""
         if tls is not None and (own := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
-        self.counters = PeerCounters()
         self.refused_by: dict[str, PeerRefusal] = {}  # nodes that refuse this one, until they accept it
         self._identity = identity
         self._name = name
@@ -162,11 +148,7 @@ class PeerTransport:
         """True when the message was sent. False when it was dropped: no connection, or its queue is full. Raises WireError for
         an invalid message."""
         connection = self._open.get(name)
-        if connection is None or not connection.send(self._encode(message)):
-            self.counters.messages_dropped += 1
-            return False
-        self.counters.messages_sent += 1
-        return True
+        return connection is not None and connection.send(self._encode(message))
 
     def connected(self) -> frozenset[str]:
         return frozenset(self._open)
@@ -361,7 +343,6 @@ class PeerTransport:
             self._gone(name)
         self._strangers.pop(connection, None)
         self._open[name] = connection
-        self.counters.connections += 1
         self.refused_by.pop(name, None)
         if name in self._dialers:
             self._dialers[name].connected()
@@ -372,7 +353,6 @@ class PeerTransport:
     def message(self, connection: PeerConnection, message: Message) -> None:
         hello = connection.hello
         assert hello is not None
-        self.counters.messages_received += 1
         self._consensus.receive(hello.name, message)
 
     def drained(self) -> None:
@@ -390,14 +370,11 @@ class PeerTransport:
     def lost(self, connection: PeerConnection) -> None:
         self._all.discard(connection)
         self._strangers.pop(connection, None)
-        self.counters.bytes_sent += connection.bytes_out
-        self.counters.bytes_received += connection.bytes_in
         self._settled(connection)
         hello = connection.hello
         if hello is not None and self._open.get(hello.name) is connection:
             self._gone(hello.name)
         elif connection.faulted:
-            self.counters.refusals += 1
             who = f"node {connection.peer}" if connection.peer is not None else "a connection"
             if self._notices.due("fault", connection.peer or connection.address.rpartition(":")[0], connection.why):
                 log.warning("%s at %s was refused: %s", who, connection.address, connection.why)

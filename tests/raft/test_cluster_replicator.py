@@ -23,7 +23,7 @@ from keelfs.raft.consensus.timing import Timing
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, ReplicationError, Stopped
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.sync_policy import FixedPolicy
+from tests.raft.fixed_policy import FixedPolicy
 from tests.waiting import let_pass, let_pass_async, until
 
 needs_timeouts = pytest.mark.parametrize("cluster", [TIMING], indirect=True, ids=["timeouts"])

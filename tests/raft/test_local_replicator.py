@@ -15,8 +15,9 @@ from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.local import LocalOptions, LocalReplicator
 from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.segment import FIRST_RECORD
-from keelfs.raft.log.sync_policy import FixedPolicy, SyncPolicy
+from keelfs.raft.log.sync_policy import SyncPolicy
 from keelfs.raft.log.wal import WalOptions
+from tests.raft.fixed_policy import FixedPolicy
 from tests.waiting import until
 
 DIRECTORY = "/node"

@@ -25,8 +25,7 @@ WRITER = textwrap.dedent(
     """
     import asyncio, sys
     from keelfs.raft.local import LocalOptions, LocalReplicator
-    from keelfs.raft.log.sync_policy import FixedPolicy
-    from keelfs.raft.log.wal import WalOptions
+        from keelfs.raft.log.wal import WalOptions
 
     class State:
         index_applied = index_durable = 0

@@ -14,8 +14,9 @@ import uvloop
 
 from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.disk import RealDisk
-from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy, SyncPolicy
+from keelfs.raft.log.sync_policy import AdaptivePolicy, SyncPolicy
 from keelfs.raft.log.wal import Wal
+from tests.raft.fixed_policy import FixedPolicy
 
 BLOCK, BLOCKS = 200, 20
 TURN, TURNS = 4, 600

@@ -301,8 +301,8 @@ async def test_a_silent_peer_is_given_up_and_a_slow_one_is_not() -> None:
     answering = asyncio.ensure_future(answer())
     await until(lambda: node.is_connected("n3"))
     line = node.transport._open["n3"]
-    quiet_from = line.bytes_in
-    await until(lambda: line.bytes_in > quiet_from + 100)  # it lives on for many times the silence
+    quiet_from = line.last_contact_at
+    await until(lambda: line.last_contact_at > quiet_from + 3 * node.transport._limits.silence_s)
     assert node.events.count(("disconnected", "n3")) == 0
     answering.cancel()
     await asyncio.gather(answering, return_exceptions=True)

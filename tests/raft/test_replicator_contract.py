@@ -18,9 +18,10 @@ from keelfs.raft.local import LocalReplicator
 from keelfs.raft.log.disk import RealDisk
 from keelfs.raft.log.identity import load_or_create
 from keelfs.raft.log.record import PAYLOAD_MAX
-from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
+from keelfs.raft.log.sync_policy import AdaptivePolicy
 from keelfs.raft.membership import Member
 from keelfs.raft.offline.founding import found_cluster
+from tests.raft.fixed_policy import FixedPolicy
 from tests.waiting import until
 
 Make = Callable[[Path, StateMachine], Replicator]

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
-from keelfs.raft.log.sync_policy import AdaptivePolicy, FixedPolicy
+from keelfs.raft.log.sync_policy import AdaptivePolicy
 
 FAST, SLOW = 0.0002, 0.005
 
@@ -40,23 +38,9 @@ def test_large_batches_never_run_on_the_loop() -> None:
     assert not after((FAST, 50)).inline(1 << 20)
 
 
-def test_thresholds_must_make_sense() -> None:
-    with pytest.raises(ValueError, match="thresholds"):
-        AdaptivePolicy(enter_seconds=0.002, leave_seconds=0.001)
-
-
-@pytest.mark.parametrize("inline", [True, False])
-def test_a_fixed_policy_is_fixed(inline: bool) -> None:
-    policy = FixedPolicy(inline=inline)
-    policy.observe(10)
-    assert policy.inline(1 << 30) is inline
-
-
 def test_an_idle_loop_takes_longer_syncs_but_not_slow_or_large_ones() -> None:
-    policy = AdaptivePolicy(weight=1)
-    policy.observe(0.003)
+    policy = after((0.003, 100))
     assert policy.inline(100, idle=True)
     assert not policy.inline(100)
     assert not policy.inline(1 << 20, idle=True)
-    policy.observe(0.01)
-    assert not policy.inline(100, idle=True)
+    assert not after((0.01, 100)).inline(100, idle=True)
