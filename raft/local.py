@@ -101,7 +101,7 @@ class LocalReplicator:
     async def start(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.failed = self._loop.create_future()
-        self._syncer = Syncer(self._policy, self._clock)
+        self._syncer = Syncer(self._policy)
         try:
             self._wal = wal = await asyncio.to_thread(self._open)
             self._match_state(wal)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
@@ -71,10 +71,10 @@ def _reading(held: KeptAccount) -> tuple[int, int]:
 class Directories:
     """For one leadership. The window has `slots` slots; `turn` begins the next one."""
 
-    def __init__(self, txn: ReadTxn, slots: int, draw: Callable[[], float]) -> None:
+    def __init__(self, txn: ReadTxn, slots: int) -> None:
         self._txn = txn
         self._slots = slots
-        self.sampler: Final = Sampler(draw)
+        self.sampler: Final = Sampler()
         self._changes: deque[Counter[tuple[int, int, int]]] = deque([Counter()], slots)  # by volume, directory, session
         self._followed: dict[int, _Followed] = {}
         self._counts: Counter[int] = Counter()  # of `_followed`, by volume

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from random import Random
 from typing import Final
+
+from keelfs.base.chance import CHANCE
 
 PERIOD_S: Final = 1.0
 #: The samples of a period that use its first gap. They have no gaps if the last period had fewer than 2 * RUN events.
@@ -15,11 +18,11 @@ _STEP: Final = 12
 class Sampler:
     """Call `restart` every PERIOD_S. A steady stream gives about RUN samples in a period, and a sudden 100,000 events give 175.
 
-    `draw` returns random numbers from 0 to 1. With fixed gaps, a program that alternates two operations would show only one.
+    The gaps are random: with fixed ones, a program that alternates two operations would show only one.
     """
 
-    def __init__(self, draw: Callable[[], float]) -> None:
-        self._draw = draw
+    def __init__(self, chance: Random = CHANCE) -> None:
+        self._draw = chance.random
         self._taken = 0  # samples in this period
         self._events = 0  # that they stand for
         self._first_gap = self._mean_gap = 1

@@ -78,7 +78,7 @@ class AdminPort:
         self._make = make
         self._directory = directory
         self._on_fatal = on_fatal
-        self._notices = Notices(time.monotonic)
+        self._notices = Notices()
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
         self._inside = -1  # the open directory: the path of a Unix socket has to be short
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress

@@ -162,7 +162,7 @@ class _Refusals:
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
-        self._notices = Notices(time.monotonic)
+        self._notices = Notices()
 
     def note(self, event: str, reason: str, **fields: str) -> None:
         self._counts[reason] += 1

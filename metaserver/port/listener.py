@@ -68,7 +68,7 @@ class Listener:
         self._make = make
         self._on_fatal = on_fatal
         self._tls = tls
-        self._notices = Notices(time.monotonic)
+        self._notices = Notices()
         self._sockets: list[socket.socket] = []
         self._accepted = 0  # sockets that are not closed yet
         self._openings: dict[Opening, int] = {}  # with their buffered bytes, the oldest first

@@ -11,11 +11,10 @@ import asyncio
 import itertools
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from keelfs.base.chance import CHANCE
 from keelfs.base.paced import paced
 from keelfs.metaserver.activity.directories import Directories
 from keelfs.metaserver.activity.mount_reports import SLOT_S, WINDOW_S, without_locks
@@ -56,22 +55,16 @@ class _Slot(NamedTuple):
 class LeaderActivity:
     """For one leadership, which runs `run` as a task. Without `config.statistics` it counts nothing."""
 
-    def __init__(
-        self,
-        resources: ServerResources,
-        draw: Callable[[], float] = CHANCE.random,
-        cpu_clock: Callable[[], float] = time.process_time,
-    ) -> None:
+    def __init__(self, resources: ServerResources) -> None:
         self.is_on: Final = resources.config.statistics
         self._resources = resources
         self._totals = resources.totals
         self._clock = resources.clock
-        self._cpu_clock = cpu_clock
-        self._sampler = Sampler(draw)
+        self._sampler = Sampler()
         self._slots = deque([self._new_slot()], _SLOTS)
         self._periods: deque[tuple[float, Period]] = deque(maxlen=int(TIMELINE_S / _PERIOD_S))  # with their ends
         self.set_aside: Final[deque[tuple[str, str, str]]] = deque(maxlen=_SET_ASIDE_MAX)  # client, path, place
-        self.directories: Final = Directories(resources.store, _SLOTS, draw)
+        self.directories: Final = Directories(resources.store, _SLOTS)
 
     async def run(self) -> None:
         for second in itertools.count(1):
@@ -89,7 +82,7 @@ class LeaderActivity:
 
     def _readings(self) -> ProcessLoad:
         syncs = self._resources.syncs()
-        return ProcessLoad(self._clock(), self._cpu_clock(), sum(syncs.counts), syncs.sum_s)
+        return ProcessLoad(self._clock(), time.process_time(), sum(syncs.counts), syncs.sum_s)
 
     # --- counting ---
 

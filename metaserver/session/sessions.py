@@ -178,13 +178,11 @@ class Sessions:
         *,
         ttl_s: float,
         sessions_max: int,
-        make_secret: Callable[[], bytes] = lambda: secrets.token_bytes(RANDOM_BYTES),
     ) -> None:
         self._writes = writes
         self._record_of = record_of
         self._clock = clock
         self.sessions_max = sessions_max
-        self._make_secret = make_secret
         self._live: dict[int, LiveSession] = {}
         self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
         self._by_secret: dict[bytes, int] = {}  # by its random part
@@ -275,7 +273,7 @@ class Sessions:
         before = self.with_secret(secret)
         if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
             return before
-        secret = secret if secret and before is None else self._make_secret()
+        secret = secret if secret and before is None else secrets.token_bytes(RANDOM_BYTES)
         async with self._admitting(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
             result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         if result.errno:

@@ -15,7 +15,6 @@ import errno
 import math
 import time
 from collections import deque
-from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -38,10 +37,9 @@ NAME_STALLS: Final = 3
 
 
 class Stalls:
-    """For the life of a server. `clock`: monotonic seconds."""
+    """For the life of a server."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._stalls: deque[tuple[float, admin_pb2.Stall]] = deque(maxlen=KEPT_MAX)  # with their times, the oldest first
         self.untold: Final[asyncio.Queue[admin_pb2.Stall]] = asyncio.Queue()  # for admin/stall_notices.py
 
@@ -49,7 +47,7 @@ class Stalls:
         """Remember a stall of this node, or of another. False if it is known already."""
         if any(stall == one for _, one in self._stalls):
             return False
-        self._stalls.append((self._clock(), stall))
+        self._stalls.append((time.monotonic(), stall))
         fields = {name: getattr(stall, name) for name in ("identity", "client", "address", "session", "operation", "node")}
         _log.error("a request has stalled the leader; its session is refused", seconds=round(stall.seconds, 1), **fields)
         if is_own:
@@ -57,10 +55,10 @@ class Stalls:
         return True
 
     def _recent(self) -> list[tuple[float, admin_pb2.Stall]]:
-        return [(at_s, one) for at_s, one in self._stalls if at_s > self._clock() - KEPT_S]
+        return [(at_s, one) for at_s, one in self._stalls if at_s > time.monotonic() - KEPT_S]
 
     def listed(self) -> list[admin_pb2.RecentStall]:
-        return [admin_pb2.RecentStall(stall=one, age_s=int(self._clock() - at_s)) for at_s, one in self._recent()]
+        return [admin_pb2.RecentStall(stall=one, age_s=int(time.monotonic() - at_s)) for at_s, one in self._recent()]
 
     def refusal(self, caller: RemoteCaller, session: int, *, is_open: bool) -> Ending | None:
         """Why the caller may not use this session now. `is_open`: it is neither new nor dormant."""
@@ -81,7 +79,7 @@ class Stalls:
 
     def _ending(self, stalls: list[tuple[float, admin_pb2.Stall]], request: int) -> Ending | None:
         at_s, last = stalls[-1]
-        left_s = at_s + RetryPolicy(REFUSED_S, REFUSED_MAX_S).delay_s(len(stalls) - 1) - self._clock()
+        left_s = at_s + RetryPolicy(REFUSED_S, REFUSED_MAX_S).delay_s(len(stalls) - 1) - time.monotonic()
         detail = (
             f"a {last.operation} request of {last.identity or 'this client'} has stalled the leader for {last.seconds:.1f} s, "
             f"so this client is refused for {math.ceil(left_s)} s more; stop the program that sent it, and report a bug"

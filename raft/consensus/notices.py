@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+import time
+from collections.abc import Hashable
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
@@ -12,15 +13,13 @@ KEYS_MAX: Final = 256
 
 
 class Notices:
-    def __init__(self, clock: Callable[[], float], interval_s: float = INTERVAL_S) -> None:
-        self._clock = clock
-        self._interval_s = interval_s
+    def __init__(self) -> None:
         self._silent_until: BoundedMap[Hashable, float] = BoundedMap(KEYS_MAX)
 
     def due(self, *what: Hashable) -> bool:
         """True if the message may be logged (again). Remembers 256 different messages and forgets the oldest."""
-        now = self._clock()
+        now = time.monotonic()
         if now < self._silent_until.get(what, now):
             return False
-        self._silent_until.put(what, now + self._interval_s)
+        self._silent_until.put(what, now + INTERVAL_S)
         return True

@@ -32,13 +32,11 @@ class Syncer:
     """Create it on the event loop. The thread is our own, because an executor's futures cost as much as a sync on a fast
     disk."""
 
-    def __init__(self, policy: SyncPolicy | None = None, clock: Callable[[], float] = time.perf_counter) -> None:
-        """`clock`: seconds, to measure syncs."""
+    def __init__(self, policy: SyncPolicy | None = None) -> None:
         self.counters = SyncCounters()
         self.busy = False
         self.in_thread = False  # where the last sync ran, or runs
         self._policy = policy or AdaptivePolicy()
-        self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -67,13 +65,13 @@ class Syncer:
             self._thread = None
 
     def _measure(self, sync: Callable[[], object]) -> tuple[Exception | None, float]:
-        started = self._clock()
+        started = time.perf_counter()
         error: Exception | None = None
         try:
             sync()
         except Exception as raised:
             error = raised
-        return error, self._clock() - started
+        return error, time.perf_counter() - started
 
     def _end(self, synced: Synced, error: Exception | None, seconds: float) -> None:
         self.busy = False

@@ -114,7 +114,7 @@ class PeerTransport:
         self._clock = clock
         self._rng = rng
         self._limits = limits or PeerLimits()
-        self._notices = Notices(clock)
+        self._notices = Notices()
         self._serials = itertools.count(1)
         self._pings = itertools.count(1)
         self._open: dict[str, PeerConnection] = {}

@@ -20,7 +20,7 @@ from keelfs.protos.report_pb2 import Latency, MountReport
 
 
 def test_few_events_are_all_samples() -> None:
-    sampler = Sampler(random.Random(1).random)
+    sampler = Sampler(random.Random(1))
     sampler.pick(10_000)
     sampler.restart()
     sampler.restart()  # a quiet period
@@ -29,7 +29,7 @@ def test_few_events_are_all_samples() -> None:
 
 @pytest.mark.parametrize("batch", [2, 500])
 def test_samples_estimate_operations_that_alternate(batch: int) -> None:
-    sampler, counted, samples = Sampler(random.Random(1).random), Counter[int](), 0
+    sampler, counted, samples = Sampler(random.Random(1)), Counter[int](), 0
     for _ in range(20):
         sampler.restart()
         for _ in range(10_000 // batch):

@@ -29,7 +29,7 @@ def make(bench, **config):
         lambda number: reads.session(bench.store, number),
         bench.clock,
         owner,
-        **({"ttl_s": 60.0, "sessions_max": 3, "make_secret": lambda: b"s" * 32} | config),
+        **({"ttl_s": 60.0, "sessions_max": 3} | config),
     )
     bench.state.observers = Observers(sessions)
     return sessions
@@ -45,16 +45,16 @@ async def test_only_the_right_secret_on_the_right_volume_resumes():
     bench = Bench()
     sessions = await table(bench)
     live = await opened(bench, sessions)
-    assert sessions.resume(live.id, b"s" * 32, live.volume) is live
+    assert sessions.resume(live.id, live.secret, live.volume) is live
     for secret, volume, *ending in [
         (b"t" * 32, live.volume, End.PERMISSION_DENIED, "wrong-secret"),
         (b"", live.volume, End.PERMISSION_DENIED, "wrong-secret"),
-        (b"s" * 32, live.volume + 1, End.NOT_FOUND, "no-session"),
+        (live.secret, live.volume + 1, End.NOT_FOUND, "no-session"),
     ]:
         with pytest.raises(AttachRefused) as refused:
             sessions.resume(live.id, secret, volume)
         assert list(refused.value.ending[:2]) == ending
-    assert sessions.resume(live.id, b"s" * 32, live.volume) is live
+    assert sessions.resume(live.id, live.secret, live.volume) is live
 
 
 async def test_sessions_do_not_expire_because_the_server_was_stopped():
