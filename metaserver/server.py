@@ -32,6 +32,7 @@ import uvloop
 from keelfs.base import descriptor_limit
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
+from keelfs.base.events import wait_at_most
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
@@ -428,9 +429,7 @@ class Server:
 
     async def _watch_health(self) -> None:
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(health.INTERVAL_S):
-                    await self._role_change.wait()
+            await wait_at_most(self._role_change, health.INTERVAL_S)
             self._role_change.clear()
             await self._tell_health()
 

@@ -7,11 +7,11 @@ Operations tell which accounts to look at. A survey of all budgets finds the res
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from keelfs.base.events import wait_at_most
 from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.declaration import DiskUse, Does
@@ -81,9 +81,7 @@ class Evictions:
     async def wait(self, interval_s: float) -> None:
         """Return when there are accounts to look at. A survey is due every `interval_s`."""
         loop = asyncio.get_running_loop()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(self._surveyed_s + interval_s - loop.time(), 0)):
-                await self._wanted.wait()
+        await wait_at_most(self._wanted, max(self._surveyed_s + interval_s - loop.time(), 0))
         if loop.time() >= self._surveyed_s + interval_s:
             self._surveyed_s = loop.time()
             await self._survey()

@@ -9,11 +9,11 @@ applied. A new leader finds the remaining work in the state.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from typing import Final
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
@@ -155,9 +155,7 @@ class Sweeper:
                     waits = self._interval_s / 10
                 finally:
                     self._volume = 0
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(waits):
-                    await self._wake.wait()
+            await wait_at_most(self._wake, waits)
 
     async def _sweep(self, volume: int) -> None:
         removed = steps = 0

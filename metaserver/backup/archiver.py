@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 from keelfs.base.errors import ClientError
+from keelfs.base.events import News
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
@@ -112,7 +113,7 @@ class Archiver:
         self._txn = resources.store
         self._clock = resources.clock
         self.owns_data: Final = owns_data
-        self._news = asyncio.Event()  # of anything that `until` may wait for; never stays set
+        self._news = News()
         self._settings = BackupSettings()  # those of `timeline`
         self._needed = resources.last_record()  # the newest record that a restore needs
         self._archived = self._archived_ns = -1  # the archive has all records up to this index, and up to this steady time
@@ -163,7 +164,7 @@ class Archiver:
         was_current, self._needed = self._needed <= self._archived, self._txn.index_applied
         if was_current:
             self._behind_since_s = self._clock()
-            self._tell()
+            self._news.tell()
 
     def on_settings(self, _item: Item, _: Result) -> None:
         """Leave the archive at once if the settings name another one."""
@@ -171,25 +172,25 @@ class Archiver:
             self._leave()
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
-        self._tell()
+        self._news.tell()
 
     def on_damage(self, index: int) -> None:
         """Begin a timeline whose base includes this entry."""
         self._damaged = index
         self._leave()
-        self._tell()
+        self._news.tell()
 
     def want_base(self) -> None:
         """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
         self._wants_base = True
-        self._tell()
+        self._news.tell()
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
         wanted = self._flushed = self._needed
         failures = self._failures
-        self._tell()
-        await self._until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
+        self._news.tell()
+        await self._news.until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
         if not self.owns_data():
             raise FsError(errno.EROFS, "this cluster is a mirror, or was replaced by one; ask the cluster that owns the data")
         if not self.is_on:
@@ -203,7 +204,7 @@ class Archiver:
     async def run(self) -> None:
         """Archive the changelog until cancelled."""
         while True:
-            await self._until(lambda: self.is_on)
+            await self._news.until(lambda: self.is_on)
             try:
                 await self._follow(backups.settings(self._txn) or BackupSettings())
             except _Outdated:
@@ -212,8 +213,8 @@ class Archiver:
                 if str(error) != self._log_error:
                     _log.error("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
-                self._tell()
-                await self._until(lambda: not self._log_error, INTERVAL_S)
+                self._news.tell()
+                await self._news.until(lambda: not self._log_error, INTERVAL_S)
 
     async def _follow(self, settings: BackupSettings) -> None:
         """Archive until the settings change."""
@@ -230,8 +231,8 @@ class Archiver:
             if self._needed > self._archived or self._log_error:
                 await self._upload(timeline, changelog)
                 pause_s = began_s + INTERVAL_S - self._clock()
-                await self._until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
-            await self._until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
+                await self._news.until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
+            await self._news.until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
             if self.timeline is not timeline:
                 return
 
@@ -257,7 +258,7 @@ class Archiver:
             # Later entries may have the same time as the last one here.
             self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
             self._log_error = ""
-            self._tell()
+            self._news.tell()
 
     def _require_current(self, archive: Archive) -> None:
         """The state and its log may have a new recovery key by now, which must not get into a former archive."""
@@ -338,7 +339,9 @@ class Archiver:
     async def renew_bases(self) -> None:
         """Upload a new base whenever one is due, and delete what no backup needs then, until cancelled."""
         while True:
-            await self._until(lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due()))
+            await self._news.until(
+                lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due())
+            )
             timeline = self.timeline
             assert timeline is not None
             try:
@@ -353,7 +356,7 @@ class Archiver:
             except FAILURES as error:
                 self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
                 _log.warning("the bases of the backups cannot be renewed; retrying", why=str(error))
-                await self._until(lambda: not self._base_error, CHECK_S)
+                await self._news.until(lambda: not self._base_error, CHECK_S)
                 await asyncio.sleep(INTERVAL_S)
 
     def _is_base_due(self) -> bool:
@@ -388,18 +391,6 @@ class Archiver:
             finally:
                 if not writing.cancel() and not writing.cancelled():
                     writing.exception()  # another error may have ended the context
-
-    # --- waiting ---
-
-    def _tell(self) -> None:
-        self._news.set()
-        self._news.clear()
-
-    async def _until(self, is_done: Callable[[], bool], limit_s: float | None = None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
-                while not is_done():
-                    await self._news.wait()
 
 
 def _is_idle(op: ops.Op) -> bool:

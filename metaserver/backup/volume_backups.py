@@ -22,6 +22,7 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.paced import paced
 from keelfs.core import entry as ops
 from keelfs.core import keys, numbers, quarantine, reads
@@ -219,9 +220,7 @@ class VolumeBackups:
                 self.errors = {} if self._archiver.error else dict.fromkeys([one.id for one in volumes], _why(error))
                 wait_s = INTERVAL_S
             await asyncio.sleep(min(self._resources.clock() - began_s, wait_s))  # thousands of volumes may be created in a row
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._volumes_changed.wait()
+            await wait_at_most(self._volumes_changed, wait_s)
 
     def _is_off(self) -> bool:
         """Whether an administrator has turned backups off in a cluster that owns its data."""

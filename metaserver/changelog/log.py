@@ -17,10 +17,10 @@ import asyncio
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from keelfs.base.events import News, wait_at_most
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Inode, SessionRecord
 from keelfs.metaserver.changelog import block
@@ -107,8 +107,8 @@ class Changelog:
         self._writing: list[Fresh] = []
         self._last = block.START
         self._restart: Point | None = None
-        self._news = asyncio.Event()  # these two never stay set
-        self._hurried = asyncio.Event()
+        self._news = News()
+        self._hurried = News()
         self._urgent = 0
         self.pending_bytes = 0
 
@@ -173,7 +173,7 @@ class Changelog:
         )
         self._last = Point(index, digest)
         self.pending_bytes += len(payload) + _RECORD_OVERHEAD
-        _wake(self._news)
+        self._news.tell()
 
     def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
         """Start again from `base`, because the state was replaced. The records before it are not available. No `write` may be
@@ -182,7 +182,7 @@ class Changelog:
         self.pending_bytes = 0
         self._last = self._restart = base
         self.history.begin(sessions)
-        _wake(self._news)
+        self._news.tell()
 
     def freeze(self) -> None:
         """Include everything appended so far in the next `write`."""
@@ -269,22 +269,22 @@ class Changelog:
     async def news(self, after: int, timeout_s: float) -> None:
         """Return when there is a record after `after`, or after the timeout."""
         if self._last.index <= after:
-            await _wait(self._news, timeout_s)
+            await wait_at_most(self._news, timeout_s)
 
     async def gather(self, after: int, timeout_s: float) -> None:
         """Wait for more records after `after`, until the timeout or until one of them is needed at once (`hurry`)."""
         if self._urgent <= after:
-            await _wait(self._hurried, timeout_s)
+            await wait_at_most(self._hurried, timeout_s)
 
     def hurry(self) -> int:
         """Send readers everything at once, because a client at a mirror is waiting. Returns the index of the newest record."""
         self._urgent = self._last.index
-        _wake(self._hurried)
+        self._hurried.tell()
         return self._urgent
 
     def close(self) -> None:
         """Wake all waiting readers."""
-        _wake(self._news)
+        self._news.tell()
 
     # --- internals ---
 
@@ -368,15 +368,3 @@ def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> Re
     start = next(at for at, one in enumerate(records) if one.index > after)
     raw = changelog_pb2.Records(records=records[start:]).SerializeToString()
     return RecordBatch(records[start - 1].digest, records[start].index, head.after, raw, False, len(raw))
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-
-
-def _wake(event: asyncio.Event) -> None:
-    """Wake those that wait now, and nobody who comes later."""
-    event.set()
-    event.clear()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import abc
 import asyncio
-import contextlib
 import errno
 from collections.abc import Callable
 from typing import Final
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import keys, reads
@@ -104,9 +104,7 @@ class Catalog(abc.ABC):
         """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""
         unused: set[str] = set()  # reserved names without a volume, at the survey before
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SURVEY_S):
-                    await now.wait()
+            await wait_at_most(now, SURVEY_S)
             now.clear()
             self.load.cpu = self._cpu_share()
             unused = await self._review_volumes(unused)

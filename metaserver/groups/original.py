@@ -7,7 +7,6 @@ has logged, which confirms it. A group that is too far behind, or has polled ano
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import secrets
 from collections import deque
@@ -15,6 +14,7 @@ from collections.abc import Callable, Collection
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from keelfs.base.events import News
 from keelfs.core import entry as ops
 from keelfs.core import keys, volumes
 from keelfs.core.access import grant as grants
@@ -53,7 +53,7 @@ class Original(Catalog):
         self._change_count = 0
         self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first
         self._polls: dict[int, _Poll] = {}  # the last one of each group
-        self._news = asyncio.Event()  # of a change or a poll; never stays set
+        self._news = News()  # of a change or a poll
 
     @property
     def current_ns(self) -> int:
@@ -90,17 +90,7 @@ class Original(Catalog):
             case ops.SetBackups():
                 self._changed.appendleft(keys.BACKUPS)
         self._change_count += 1
-        self._tell()
-
-    def _tell(self) -> None:
-        self._news.set()
-        self._news.clear()
-
-    async def _until(self, is_done: Callable[[], bool], limit_s: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
-                while not is_done():
-                    await self._news.wait()
+        self._news.tell()
 
     async def unconfirmed(self, groups: Collection[int] = ()) -> list[int]:
         """Wait until these groups, or all, have logged the changes so far. Returns those that have not within CONFIRM_S."""
@@ -110,7 +100,7 @@ class Original(Catalog):
         def missing() -> list[int]:
             return [one for one in others if one not in self._polls or self._polls[one].confirmed < changes]
 
-        await self._until(lambda: not missing(), CONFIRM_S)
+        await self._news.until(lambda: not missing(), CONFIRM_S)
         return missing()
 
     # --- polls ---
@@ -121,8 +111,8 @@ class Original(Catalog):
             raise FsError(errno.ENOENT, f"the catalog has no Raft group {poll.group}; add it with `keelfs cluster group add`")
         seen = poll.changes if poll.leadership == self._leadership and poll.changes <= self._change_count else -1
         self._polls[poll.group] = _Poll(self._resources.clock(), seen, poll.load)
-        self._tell()
-        await self._until(lambda: self._change_count > seen, POLL_S)
+        self._news.tell()
+        await self._news.until(lambda: self._change_count > seen, POLL_S)
         txn, is_whole = self._txn, seen < self._change_count - len(self._changed)
         if is_whole:
             found = dict(chain.from_iterable(map(txn.scan, PREFIXES)))
@@ -171,7 +161,7 @@ class Original(Catalog):
         if wanted and (record is None or record.draining):
             why = "does not exist" if record is None else "is drained"
             raise FsError(errno.EINVAL, f"Raft group {wanted} {why}; `keelfs cluster group list` shows the groups")
-        await self._until(lambda: bool(self._candidates(wanted)), CONFIRM_S)
+        await self._news.until(lambda: bool(self._candidates(wanted)), CONFIRM_S)
         if not (candidates := self._candidates(wanted)):
             which = f"Raft group {wanted} does not answer" if wanted else "all Raft groups are drained or do not answer"
             raise FsError(errno.EBUSY, f"{which}; check with `keelfs cluster group list`")

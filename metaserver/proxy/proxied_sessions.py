@@ -23,6 +23,7 @@ import itertools
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.retry import RetryPolicy
 from keelfs.core import footprint, reads
@@ -135,9 +136,7 @@ class ProxiedSessions:
 
     async def _linked(self) -> Uplink | None:
         if self._link.get() is None and self._leader() is not None:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LINK_S + len(self._sessions) * _LINK_EACH_S):
-                    await self._link.replaced.wait()
+            await wait_at_most(self._link.replaced, _LINK_S + len(self._sessions) * _LINK_EACH_S)
         return self._link.get()
 
     def _without_leader(self, attach: meta_pb2.Attach, permit: Permit) -> ProxiedSession | None:

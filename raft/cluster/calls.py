@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import heapq
 import itertools
 
+from keelfs.base.events import wait_at_most
 from keelfs.raft.answers import Done
 from keelfs.raft.errors import Stopped
 
@@ -69,9 +69,7 @@ class PendingCalls:
         self.stopped = self.stopped or reason
         if self.open:
             self._drained = asyncio.Event()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self._drained.wait()
+            await wait_at_most(self._drained, timeout_s)
 
     def fail_all(self, reason: str) -> None:
         """Answer all open and all later calls with Stopped."""

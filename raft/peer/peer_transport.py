@@ -22,7 +22,6 @@ replaces this class as a whole.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import random
 import ssl
@@ -30,6 +29,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
@@ -201,9 +201,7 @@ class PeerTransport:
         await self._stop_listening()
         for connection in list(self._all):
             connection.close("this node is shutting down")
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSING_S):
-                await self._none_left.wait()
+        await wait_at_most(self._none_left, _CLOSING_S)
         for connection in list(self._all):
             connection.abort("this node is shutting down")
         await self._none_left.wait()
