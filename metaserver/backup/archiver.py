@@ -73,9 +73,8 @@ class _Outdated(MetaserverError):
 
 
 class _End(NamedTuple):
-    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_complete`: False if
-    something behind this point cannot be read; if the base was written to another address, so that this may be a partial
-    copy; or if the cluster had left this store."""
+    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_last`: the store has no
+    later base or segment, which would be one that cannot be read."""
 
     base: Base
     about: changelog_pb2.ArchivedBase
@@ -83,7 +82,7 @@ class _End(NamedTuple):
     next_slice: int
     time_s: float
     log_bytes: int
-    is_complete: bool
+    is_last: bool
 
 
 @dataclass(slots=True)
@@ -223,7 +222,7 @@ class Archiver:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         timeline = await self._open(settings, changelog)
         checked_s = self._clock()
-        while self.is_on and backups.settings(self._txn) == settings and timeline.base.at >= self._damaged:
+        while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
             if began_s - checked_s >= CHECK_S:
                 await in_thread(timeline.require_own)
@@ -242,7 +241,7 @@ class Archiver:
         while timeline.end.index < wanted:
             segment, end, size = changelog_pb2.ArchivedSegment(), timeline.end, 0
             while size < OBJECT_BYTES and end.index < wanted and (piece := await changelog.read(*end)) is not None:
-                if timeline.base.at < self._damaged:
+                if self._is_before_damage(timeline.base):
                     return
                 segment.batches.add(records=piece.records, deflated=piece.deflated, size=piece.size, last=piece.last.index)
                 end, size = piece.last, size + len(piece.records)
@@ -260,6 +259,11 @@ class Archiver:
             self._log_error = ""
             self._news.tell()
 
+    def _is_before_damage(self, base: Base) -> bool:
+        """Whether an entry after this base has met damage, so that its timeline must get no more records. Ask again after each
+        wait: `on_damage` leaves only `self.timeline`, and not one that is being opened or begun."""
+        return base.at < self._damaged
+
     def _require_current(self, archive: Archive) -> None:
         """The state and its log may have a new recovery key by now, which must not get into a former archive."""
         if backups.archive_id(self._txn) != archive.id:
@@ -274,11 +278,12 @@ class Archiver:
             self._leave()
             raise
         end = await in_thread(_find_end, archive, self._resources.config.group)
+        is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
         await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await _compare(changelog, end.point)
-            is_usable = end.is_complete and end.base.timeline == newest and end.base.at >= self._damaged
+            is_usable = is_intact and end.base.timeline == newest and not self._is_before_damage(end.base)
             if history is _History.HAS_IT and is_own and is_usable and await _can_replay(changelog, end.point):
                 self._own_timeline = archive.id, newest
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
@@ -465,6 +470,12 @@ def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch
         return False
 
 
+def _is_in_place(archive: Archive, end: _End) -> bool:
+    """Whether this is the store that the timeline was written to. At another address it may be a partial copy, and a store
+    that the cluster has left lacks what came later."""
+    return end.about.store == archive.store.url and not archive.ending()
+
+
 def _find_end(archive: Archive, group: int) -> _End | None:
     """None if the group has no base that can be read."""
     bases = archive.bases(group)
@@ -476,17 +487,16 @@ def _find_end(archive: Archive, group: int) -> _End | None:
 
 def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
     about = archive.describe_base(base)
-    is_complete = is_newest and about.store == archive.store.url and not archive.ending()
     listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
     segments = chain(base.at, listed)
     size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
     for one in reversed(segments):
         with contextlib.suppress(ArchiveDamaged):
             [last] = archive.read_segments([one])
-            is_complete &= one.last == max([other.last for other in listed])
-            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_complete)
+            is_last = is_newest and one.last == max([other.last for other in listed])
+            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_last)
     return _End(
-        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_complete and not listed
+        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_newest and not listed
     )
 
 
