@@ -77,7 +77,10 @@ class SegmentHeader:
 
 
 class Segment:
-    """An open segment and the offsets of its records. Owns the handle until `close`."""
+    """An open segment and the offsets of its records. Owns the handle until `close`.
+
+    Invariant: entry `base + i` is at `offsets[i]`, and is durable. The offsets increase, from FIRST_RECORD up to `end`.
+    """
 
     __slots__ = ("end", "fd", "header", "memberships_found", "offsets", "path", "size", "tag", "term_last", "terms_found")
 
@@ -166,6 +169,7 @@ class Segment:
     def cut(self, index: int, term: int) -> None:
         """Forget the records after `index`, whose term is `term`; a newer segment replaces them on disk."""
         keep = index - self.header.base + 1
+        assert 0 <= keep <= len(self.offsets)
         self.end = self._offset(keep)
         del self.offsets[keep:]
         self.term_last = term

@@ -15,6 +15,8 @@ _OVERHEAD = 200
 
 
 class Tail:
+    """Invariant: `_entries[_gone:]` are the entries from `_first` on, without a gap, and take `_bytes` <= `_bytes_max`."""
+
     __slots__ = ("_bytes", "_bytes_max", "_entries", "_first", "_gone")
 
     def __init__(self, bytes_max: int, first: int) -> None:
@@ -47,6 +49,7 @@ class Tail:
 
     def read(self, first: int, last: int, bytes_max: int) -> tuple[LogEntry, ...]:
         """Entries `first`..`last`, which must be here: as many as take `bytes_max` in a log, but at least one."""
+        assert self._first <= first <= last
         shift = self._gone - self._first
         start, stop = first + shift, last + shift + 1
         entries, remaining = self._entries, bytes_max

@@ -39,6 +39,7 @@ class TermIndex:
     def truncate(self, index: int) -> None:
         """The log ends with `index`."""
         keep = bisect_right(self._starts, index)
+        assert keep, "the base is never cut"
         del self._starts[keep:], self._terms[keep:]
 
     def trim(self, base_index: int) -> None:

@@ -42,6 +42,14 @@ class WalOptions:
 
 
 class Wal:
+    """Invariant: first_index - 1 <= durable_index <= last_index.
+
+        first_index ... durable_index     in `_segments`, of which each begins right after the one before
+        ... last_index                    in `_inflight`, which a running sync writes, and then in `_pending`
+
+    Only `truncate_suffix` and `reset` lower durable_index. `_term` is the term of that entry.
+    """
+
     def __init__(self, disk: Disk, directory: str, owner: bytes, lock_fd: int, found: Recovered, pool: SparePool) -> None:
         """Use `Wal.open`."""
         self._disk = disk
@@ -111,6 +119,7 @@ class Wal:
             except BaseException:
                 self._pool.close()
                 raise
+        self._assert_invariants()
 
     @property
     def first_index(self) -> int:
@@ -243,6 +252,7 @@ class Wal:
             del self._pending[index - self._durable :]
         self._pending_bytes = sum(record_size(len(entry.payload)) for entry in self._pending)
         self._last = index
+        self._assert_invariants()
 
     def reset(self, index: int, term: int) -> None:
         """Drop everything: the log continues after `index`, which came from a state image. Durable on return."""
@@ -254,6 +264,7 @@ class Wal:
         self._durable = self._last = index
         self._term = term
         self._pending, self._pending_bytes = [], 0
+        self._assert_invariants()
 
     def trim_point(self, index: int, retain_bytes: int) -> int:
         """The last index that `trim` would remove, if entries up to `index` are not needed and the last `retain_bytes` stay:
@@ -369,6 +380,11 @@ class Wal:
             "again"
         )
         return Stopped(self._stopped)
+
+    def _assert_invariants(self) -> None:
+        """For the rare steps that find or replace segments. No sync may run."""
+        assert all(one.index_last + 1 == successor.header.base for one, successor in pairwise(self._segments))
+        assert self._segments[-1].index_last == self._durable == self._last - len(self._pending)
 
     def _check(self) -> None:
         if self._stopped is not None:
