@@ -102,11 +102,13 @@ class LeaderState(ServingState, WriteConditions):
             role = self._forwarder(forwarding, self.leasing.admission, self.barrier, _why_read_only(source))
         else:
             role = self._leader_role()
-        self.streams = SessionStreams(resources, tables, self.supervision, role, self.activity if self.activity.is_on else None)
+        self.stream_handler = SessionStreams(
+            resources, tables, self.supervision, role, self.activity if self.activity.is_on else None
+        )
         self.downlinks: Final = (
             Downlinks(
                 resources,
-                self.streams,
+                self.stream_handler,
                 self.sessions,
                 self.leases,
                 tables.interest,

@@ -87,7 +87,7 @@ class Leadership:
         """The handler for client streams, or the reason why this node does not serve."""
         if self._closed is not None:
             return self._closed
-        return self.leader_state.streams if self.leader_state is not None else self.elsewhere()
+        return self.leader_state.stream_handler if self.leader_state is not None else self.elsewhere()
 
     def may_proxy(self) -> bool:
         """Whether nodes that do not lead may serve mounts."""
@@ -101,7 +101,7 @@ class Leadership:
             self.proxy_state = ProxyState(self._resources, self.cluster)
             self.proxy_state.begin()
             self._subscribe()
-        return self.proxy_state.streams if self.proxy_state is not None else None
+        return self.proxy_state.stream_handler if self.proxy_state is not None else None
 
     def may_stand_by(self, session: int, secret: bytes) -> bool:
         """Whether this node could take over the mount of this session."""

@@ -30,7 +30,7 @@ class ProxyState(ServingState):
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
         role = self._forwarder(self._proxied, SharedLeases(tables.shown, resources.store, link), None, _READ_ONLY)
-        self.streams = SessionStreams(resources, tables, self.supervision, role, None)
+        self.stream_handler = SessionStreams(resources, tables, self.supervision, role, None)
 
     @property
     def observers(self) -> tuple[Observer, ...]:

@@ -1,9 +1,9 @@
 """What a node needs to serve mounts in any role: as the leader or a mirror (leader_state.py), or as a proxy (proxy_state.py).
 
-sessions      which clients are attached                           session/sessions.py
-tables        what else they have: streams, open files, caches     serving/session_tables.py
-supervision   ends the sessions that may not go on                 serving/supervision.py
-streams       their frames, which go to the role                   serving/session_streams.py, serving/role.py
+sessions         which clients are attached                           session/sessions.py
+tables           what else they have: streams, open files, caches     serving/session_tables.py
+supervision      ends the sessions that may not go on                 serving/supervision.py
+stream_handler   takes their frames, and passes them to the role      serving/session_streams.py, serving/role.py
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from keelfs.metaserver.session.sessions import LiveSession, SessionOwner, Sessio
 class ServingState(SessionOwner):
     """Call `begin` once and `end` once; neither waits for anything."""
 
-    streams: SessionStreams  # a subclass makes them, with its role
+    stream_handler: SessionStreams  # a subclass makes it, with its role
 
     def __init__(self, resources: ServerResources, tables: SessionTables, stores: StoreWatch) -> None:
         self._resources = resources

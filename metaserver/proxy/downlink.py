@@ -57,7 +57,7 @@ class Downlinks:
     """The links of one leadership, and the tables that they use."""
 
     resources: ServerResources
-    streams: SessionStreams
+    stream_handler: SessionStreams
     sessions: Sessions
     leases: LeaseTable
     interest: CacheInterest
@@ -298,7 +298,7 @@ class _Channel:
     """What a connection is for a mount at the leader itself (port/client_port.py). It takes itself out of `channels`."""
 
     def __init__(self, leader: Downlinks, link: ProxyLink, number: int, channels: dict[int, _Channel]) -> None:
-        self._streams = leader.streams
+        self._streams = leader.stream_handler
         self._tasks = leader.tasks
         self._link = link
         self._number = number

@@ -55,7 +55,7 @@ def live(site: Site, peer: Peer) -> sessions.LiveSession:
 def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -> Stream:
     """Hand a frame to the leader within this step of the event loop."""
     session, frame = live(site, peer), pb.ClientFrame(requests=[one.SerializeToString() for one in requests], **fields)
-    site.server.leader_state.streams.take(session, session.stream, frame.SerializeToString())
+    site.server.leader_state.stream_handler.take(session, session.stream, frame.SerializeToString())
     return session.stream
 
 
@@ -97,7 +97,7 @@ async def test_a_flood_waits_for_its_turns_but_renewals_do_not(site: Site, monke
     assert len(stream.frame.responses) <= 4 * turns.BURST + 1
     assert stream.frame.renewed
     monkeypatch.setattr(turns, "LANE_BYTES_MAX", 1000)
-    assert site.server.leader_state.streams.busy(stream)
+    assert site.server.leader_state.stream_handler.busy(stream)
     lane = deliver(site, victim, [pb.Request(getattr=pb.GetAttr(ino=victim.root))]).lane
     await until(lambda: not lane.share.has_work)
     assert stream.lane.share.has_work

@@ -133,7 +133,7 @@ class LocalMeta:
     def _attach(self) -> None:
         attach = self.session.attach("vol", b"", "test")
         attach.leases = self._leases
-        beginning = self.leader.streams.begin(
+        beginning = self.leader.stream_handler.begin(
             pb.ClientFrame(attach=attach).SerializeToString(), RemoteCaller("", insecure=True)
         )
         with mock.patch.object(Share, "paced", _at_once):  # a pause of this process would use up the turn
@@ -193,7 +193,7 @@ class LocalMeta:
         self.events.reset.emit("lost")
 
     def send_frame(self, frame: pb.ClientFrame) -> None:
-        self.leader.streams.take(self._live, self._stream, frame.SerializeToString())
+        self.leader.stream_handler.take(self._live, self._stream, frame.SerializeToString())
         asyncio.get_running_loop().call_soon(lambda: self.session.take(self.hear()))
 
     def send(self, request: pb.Request, *, change: bool, answer: Any = None) -> asyncio.Future[pb.Response]:
@@ -203,7 +203,7 @@ class LocalMeta:
         if op in self.failures:
             responses = [pb.Response(id=request.id, errno=self.failures[op])]
         else:
-            self.leader.streams.take(self._live, self._stream, frame)
+            self.leader.stream_handler.take(self._live, self._stream, frame)
             responses = self.hear()
         if op == "allocate_ids":
             self.session.take(responses)
@@ -268,7 +268,7 @@ class LocalMeta:
         self.router.held.reset(connected=True)
         self._stream.end(DETACHED)  # otherwise the next session's changes would wait for this one's kernel
         self._stream.lease_ends_s = 0  # this client notices the end at once
-        self.leader.streams.leave(self._live, self._stream)
+        self.leader.stream_handler.leave(self._live, self._stream)
         if reason == EXPIRED:
             self.apply(ops.CloseSession(self.session.id, True))
             self.session.end(FsError(errno.EIO, "the session is over"))

@@ -187,7 +187,7 @@ async def test_renewals_are_free_only_at_the_rate_of_a_mount(served: Harness) ->
     debts = []
     for _ in range(100):
         before_s = share.debt_s
-        state.streams.take(session, session.stream, pb.ClientFrame(renew=True).SerializeToString())
+        state.stream_handler.take(session, session.stream, pb.ClientFrame(renew=True).SerializeToString())
         debts.append(share.debt_s > before_s)
     assert (any(debts[:4]), sum(debts) > 50) == (False, True)
 

@@ -408,4 +408,4 @@ async def test_a_client_keeps_its_connection_in_a_failover(site: Site, monkeypat
             await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=b"%d" % leads_next, mode=0o755)))
         assert (meta.session_id, meta.connector.reconnects, meta.dialer.is_proxied) == (session, 1, not leads_next)
         if leads_next:  # no change waits out the lease of the stream at the proxy
-            assert session not in state_at(proxy).streams._former  # noqa: SLF001
+            assert session not in state_at(proxy).stream_handler._former  # noqa: SLF001

@@ -258,8 +258,8 @@ async def test_late_callbacks_of_an_old_leadership_do_not_touch_the_new_one(tmp_
         new = nodes.leader_state("n1")
         back = await again(nodes["n1"], peer)
         request = meta_pb2.Request(id=1, getattr=meta_pb2.GetAttr(ino=back.root)).SerializeToString()
-        old.streams.take(session, stream, meta_pb2.ClientFrame(requests=[request]).SerializeToString())
-        old.streams.leave(session, stream)
+        old.stream_handler.take(session, stream, meta_pb2.ClientFrame(requests=[request]).SerializeToString())
+        old.stream_handler.leave(session, stream)
         old.tables.streams.close(stream.ending)
         assert new.sessions.get(session.id).stream is not None
         assert len(new.tables.streams) == 1

@@ -379,7 +379,9 @@ def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
     leader = harness.server.leader_state
     for peer, request in sent:
         session = leader.sessions.get(peer.attached.session)
-        leader.streams.take(session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString())
+        leader.stream_handler.take(
+            session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString()
+        )
 
 
 async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
