@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
 from keelfs.core.model import StateSettings, Volume
 from keelfs.core.txn import ReadTxn
@@ -133,7 +134,7 @@ class UsageHistory:
         self._directory = directory
         self._time = time
         self._packed: dict[_Key, bytes] = {}
-        self._saving: asyncio.Task[None] | None = None
+        self._saving = BackgroundTasks()
         self._save_fails = False
 
     def load(self) -> None:
@@ -176,11 +177,9 @@ class UsageHistory:
         return [one._replace(time_s=one.time_s + shift_s) for one in unpacked(self._note(volume))]
 
     async def save(self) -> None:
-        if self._saving is not None:
-            await self._saving  # its caller may have been cancelled
+        await self._saving.wait()  # an earlier caller may have been cancelled
         if self._packed:
-            self._saving = asyncio.create_task(asyncio.to_thread(self._write, dict(self._packed)))
-            await asyncio.shield(self._saving)
+            await asyncio.shield(self._saving.start(asyncio.to_thread(self._write, dict(self._packed))))
 
     def _write(self, packed: dict[_Key, bytes]) -> None:
         try:

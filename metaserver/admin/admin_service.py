@@ -15,8 +15,10 @@ import uuid
 from collections.abc import AsyncGenerator
 from typing import Final
 
+from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.cluster import catalog, mirror, moves, succession
@@ -77,7 +79,8 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     def __init__(self, resources: ServerResources, leadership: Leadership, local: NodeState) -> None:
         super().__init__(resources, leadership, local)
         self._dumps = Dumps(resources)
-        self._renewal: asyncio.TimerHandle | None = None
+        self._repairs = BackgroundTasks(awaited=True)
+        self._renewal = Alarm(leadership.renew)
 
     # --- volumes ---
 
@@ -428,7 +431,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     @answering
     async def Repair(self, request: raft_pb2.Repair, call: Call) -> admin_pb2.RepairReply:
         # Completed even if the caller disconnects: memory must follow the state.
-        return await asyncio.shield(asyncio.create_task(self._repair(self._leader_state(), request, call.identity)))
+        return await asyncio.shield(self._repairs.start(self._repair(self._leader_state(), request, call.identity)))
 
     async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
         op = log_format.decode_repair(request)
@@ -439,9 +442,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         if result.errno:
             raise AdminError(result.errno, "moved-on", result.detail)
         _log.warning("the state was repaired", changes=len(op.changes), corrections=len(op.corrections))
-        if self._renewal is not None:
-            self._renewal.cancel()
-        self._renewal = asyncio.get_running_loop().call_later(RENEW_S, self._leadership.renew)
+        self._renewal.reset(RENEW_S)
         return admin_pb2.RepairReply(changes=result.count)
 
     # --- inodes ---

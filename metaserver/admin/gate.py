@@ -21,6 +21,7 @@ from typing import Any, Final
 import grpc
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import reads
 from keelfs.core.access.grant import Grant, Role
 from keelfs.core.cluster import moves
@@ -59,6 +60,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         self.connections: Final[dict[str, AdminConnection]] = {}
         self._policy = resources.policy
         self._running: Counter[str] = Counter()  # by name
+        self._reviews = BackgroundTasks()  # one for each streaming call
 
     async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
         handler = await continuation(handler_call_details)
@@ -114,7 +116,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 if call.role is Role.MOUNT:
                     call.tenant = Tenant(self._txn, caller.name, grants)
                 if streams and not caller.insecure:
-                    ending.callback(asyncio.create_task(self._review(method, request, call, connection)).cancel)
+                    ending.callback(self._reviews.start(self._review(method, request, call, connection)).cancel)
                 if RULES[method].logged:
                     _log.info("administrative call", call=method, identity=caller.identity, address=caller.address)
                 yield call

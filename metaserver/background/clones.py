@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
 from keelfs.core import keys, machine, volumes
 from keelfs.core.entry import Item, Result
@@ -105,7 +106,7 @@ class _Clone:
 
 
 class Clones:
-    """All clones of one leadership."""
+    """All clones of one leadership, which cancels the `tasks` at its end."""
 
     def __init__(
         self, txn: ReadTxn, writes: Writes, snapshots: TaskSnapshots, on_fatal: Callable[[BaseException], None]
@@ -117,6 +118,7 @@ class Clones:
         self._under_way: dict[_Key, _Clone] = {}
         self._turns = asyncio.Semaphore(CLONES_MAX)
         self._cleared = asyncio.Event()
+        self.tasks: Final = BackgroundTasks()
 
     def submit(self, item: Item, request: bytes, volume: int, done: Done, turns: Sequence[asyncio.Semaphore]) -> None:
         """Execute a client's Clone. `done` is called as described in Writes.submit. `turns`: those of its budgets."""
@@ -125,7 +127,7 @@ class Clones:
         before = self._under_way.get((item.session, item.seq))
         clone = _Clone(item, request, volume, done, turns)
         self._under_way[clone.key] = clone
-        clone.task = asyncio.create_task(self._guarded(clone, before), name="clone")
+        clone.task = self.tasks.start(self._guarded(clone, before), "clone")
 
     def join(self, session: int, seq: int, done: Done) -> bool:
         """See Writes.join."""
@@ -172,17 +174,6 @@ class Clones:
                 if volumes.of_key(self._txn, key) == volume:
                     op = ops.DropClone(keys.number_at(key), keys.number_at(key, 9))
                     self._writes.submit(Item(0, 0, 0, op), None, lambda _: None, volume)
-
-    def end(self) -> None:
-        """Cancel all clones: the leadership is over."""
-        for clone in self._under_way.values():
-            if clone.task is not None:
-                clone.task.cancel()
-
-    async def stopped(self) -> None:
-        """Return when all tasks have ended."""
-        tasks = [clone.task for clone in self._under_way.values() if clone.task is not None]
-        await asyncio.gather(*tasks, return_exceptions=True)
 
     # --- one clone ---
 

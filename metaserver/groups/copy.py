@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import run_together
 from keelfs.core import entry as ops
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
@@ -62,13 +63,8 @@ class CatalogCopy(Catalog):
         return 0.0 if self._failing_since_s is None else self._resources.clock() - self._failing_since_s
 
     async def run(self) -> None:
-        tasks = [asyncio.create_task(self._follow()), asyncio.create_task(self._survey(self._survey_now))]
-        try:
-            await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await self.calls.aclose()
+        async with contextlib.aclosing(self.calls):
+            await run_together([self._follow(), self._survey(self._survey_now)])
 
     async def _request(self, op: ops.SetPlace) -> None:
         if op.how == How.RELEASE:  # here first: from now on, this group creates no volume of that name

@@ -265,7 +265,7 @@ class LeaderState(ServingState, WriteConditions):
         """Like `end`, and fail all waiting operations with `error`."""
         if self.downlinks is not None:
             self.downlinks.close()
-        self.background.clones.end()
+        self.background.clones.tasks.cancel()
         self.end(ending)
         self.leases.end()
         self._resources.totals.earlier_recalls += self.leases.recalled
@@ -276,7 +276,7 @@ class LeaderState(ServingState, WriteConditions):
 
     async def stopped(self) -> None:
         await super().stopped()
-        await self.background.clones.stopped()
+        await self.background.clones.tasks.wait()
         await self.mirroring.close()
 
     def space_short(self, reason: str | None) -> None:

@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any, Final
 
 from keelfs.base.log import get_logger
@@ -43,30 +43,21 @@ async def successor(resources: ServerResources) -> Any:
     """The StandingReply of a mirror that has replaced this cluster. None if no mirror that answers in time has."""
     request = changelog_pb2.StandingRequest(cluster=resources.cluster_id())
     trusted = [position for position in positions.all_positions(resources.store) if may_be_promoted(resources.policy, position)]
-    others = [(OtherCluster(position.source, resources.config.tls), position.source) for position in trusted]
-    asked = [
-        asyncio.create_task(other.at(node, "Standing", request, ASK_S))
-        for other, source in others
-        for node in source.split(",")
-    ]
-    found = None
+    others = [OtherCluster(position.source, resources.config.tls) for position in trusted]
+    asked = [asyncio.create_task(one.at(node, "Standing", request, ASK_S)) for one in others for node in one.source.split(",")]
     try:
         async with asyncio.timeout(ASK_S):
             for answer in asyncio.as_completed(asked):
-                try:
-                    reply = await answer
-                except CallFailed:
-                    continue
-                if reply.epoch > succession.epoch(resources.store):
-                    found = reply
-                    break
+                with suppress(CallFailed):
+                    if (reply := await answer).epoch > succession.epoch(resources.store):
+                        return reply
     except TimeoutError:
         _log.warning("not every mirror could be asked whether it has been promoted", seconds=ASK_S)
     finally:
         await cancel_all(asked)
-        for other, _ in others:
+        for other in others:
             await other.aclose()
-    return found
+    return None
 
 
 async def fence(resources: ServerResources, owner: Any) -> Result:

@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING, Final, cast
 
 import grpc
 
+from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.access.caller import RemoteCaller, of_connection
 from keelfs.metaserver.admin.call import AdminConnection
 from keelfs.metaserver.config import DASHBOARD_SOCKET, ServerError
@@ -82,7 +83,8 @@ class AdminPort:
         self._listener = Listener(lambda opening: _Client(opening, self), limits=limits, on_fatal=on_fatal, tls=tls)
         self._inside = -1  # the open directory: the path of a Unix socket has to be short
         self._servers: list[grpc.aio.Server] = []  # the last one serves; the others may still have calls in progress
-        self._watching: asyncio.Task[None] | None = None
+        self._watching = BackgroundTasks()
+        self.reaching: Final = BackgroundTasks()  # each connects a client to gRPC or the dashboard
 
     async def start(self, host: str, port: int) -> tuple[str, int]:
         """Start serving, and return the address in use. Raises OSError."""
@@ -92,14 +94,15 @@ class AdminPort:
         self._inside = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         os.fchmod(self._inside, 0o700)
         await self._serve()
-        self._watching = asyncio.get_running_loop().create_task(self._watch(), name="admin port")
+        self._watching.start(self._watch(), "admin port")
         return await self._listener.start(host, port)
 
     async def stop(self, grace_s: float) -> None:
         """Accept no new calls; running ones get `grace_s` to finish."""
-        await cancel_all([self._watching])
+        await self._watching.close()
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers), return_exceptions=True)
         await self._listener.close(grace_s)
+        await self.reaching.wait()
         if self._inside >= 0:
             os.close(self._inside)
             self._inside = -1
@@ -206,36 +209,35 @@ class _Client(_Side):
         self._port = port
         self._name = f"keelfs-{secrets.token_hex(16)}"
         self._caller = RemoteCaller("")
+        self._has_chosen = not port.has_dashboard  # between the dashboard and gRPC
         self._is_browser = False
         self._heads = RequestHeads()
         self._counted_bytes = 0
         self._server = _Server(self)
-        self._loop = asyncio.get_running_loop()
-        self._reaching: asyncio.Task[None] | None = None
         self._early: bytes | None = b""  # received before the connection to gRPC was made; None afterwards
-        self._timer: asyncio.TimerHandle | None = None
+        self._deadline = Alarm(self.abort)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self._caller = caller = of_connection(transport)
         self._opening.made(cast("asyncio.Transport", transport), caller.name)
-        self._timer = self._loop.call_later(self._opening.limits.opening_s, self.abort)
+        self._deadline.set(self._opening.limits.opening_s)
         self._port.connections[_ABSTRACT + self._name] = AdminConnection(caller, self.abort)
         if (name := caller.name) and not self._opening.identify(name):
             self._port.refused(self._opening.peer, f"{name} has half of the port's connections, which is the limit")
             self.abort()
             return
-        if not self._port.has_dashboard:
-            self._reaching = self._loop.create_task(self._reach(self._name, self._port.path))
+        if self._has_chosen:
+            self._port.reaching.start(self._reach(self._name, self._port.path))
 
     def _choose(self, first: bytes) -> None:
         """Decide between the dashboard and gRPC."""
-        self._is_browser = first.startswith(_HTTP1_METHODS)
+        self._has_chosen, self._is_browser = True, first.startswith(_HTTP1_METHODS)
         if self._is_browser:  # the dashboard reads the client's address from the name
             name = f"{self._name} {self._caller.address}"
-            self._reaching = self._loop.create_task(self._reach(name, self._port.dashboard_path))
+            self._port.reaching.start(self._reach(name, self._port.dashboard_path))
         elif self._caller.insecure or self._caller.certificate is not None:
-            self._reaching = self._loop.create_task(self._reach(self._name, self._port.path))
+            self._port.reaching.start(self._reach(self._name, self._port.path))
         else:
             self._port.refused(self._opening.peer, "it has shown no certificate")
             self.abort()
@@ -247,7 +249,7 @@ class _Client(_Side):
                 own.bind(f"\0{name}")
                 own.connect(path)  # a Unix socket connects at once, or fails
                 connected = socket.socket(fileno=own.detach())
-            await self._loop.create_unix_connection(lambda: self._server, sock=connected)
+            await asyncio.get_running_loop().create_unix_connection(lambda: self._server, sock=connected)
         except OSError as error:
             if self._is_browser:
                 self.write(_NO_DASHBOARD)
@@ -270,11 +272,11 @@ class _Client(_Side):
         if self._early is not None:  # nowhere to forward it yet; pausing bounds the buffer to one read
             self._early += data
             self.pause()
-            if self._reaching is None:
+            if not self._has_chosen:
                 self._choose(data)
             return
         if self._is_browser:
-            self._stop_timer()  # the dashboard limits the life of its connections
+            self._deadline.cancel()  # the dashboard limits the life of its connections
             self._server.write(data)
             return
         try:
@@ -293,16 +295,11 @@ class _Client(_Side):
             self.abort()
             return
         # Only a whole request proves a real client. Until then, the connection has a time limit and can be displaced.
-        if self._heads.begun and self._timer is not None:
-            self._stop_timer()
+        if self._heads.begun and self._deadline.is_set:
+            self._deadline.cancel()
             self._opening.settled()
         if passed:
             self._server.write(passed)
-
-    def _stop_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
 
     def pause_writing(self) -> None:
         self._server.pause()
@@ -312,7 +309,7 @@ class _Client(_Side):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._transport = None
-        self._stop_timer()
+        self._deadline.cancel()
         self._port.connections.pop(_ABSTRACT + self._name, None)
         self._port.hold(self._caller, -self._counted_bytes)
         self._opening.gone()
@@ -329,8 +326,7 @@ class _Client(_Side):
         """gRPC has closed its connection. What is unsent may still go out within LINGER_S."""
         if self._transport is not None:
             self._transport.close()
-            self._stop_timer()
-            self._timer = self._loop.call_later(LINGER_S, self.abort)
+            self._deadline.reset(LINGER_S)
 
 
 class _Server(_Side):

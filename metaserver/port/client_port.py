@@ -203,7 +203,7 @@ class _Connection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(_WRITE_HIGH_BYTES)
         self._caller = caller.of_connection(transport)
         self._opening.made(self._transport, self._caller.name)
-        self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
+        self._set_deadline(self._opening.limits.opening_s, self._too_slow)
 
     def data_received(self, data: bytes) -> None:
         if self._ended or (self._stream is not None and (ending := self._stream.ending) is not None and not ending.stays):
@@ -448,7 +448,7 @@ class _Connection(asyncio.Protocol):
         self._leave()
         self._waiting = None
         self._held.clear()
-        self._timer = self._loop.call_later(self._opening.limits.opening_s, self._too_slow)
+        self._set_deadline(self._opening.limits.opening_s, self._too_slow)
         self._transport.resume_reading()
 
     def _refuse_stranger(self, received: bytes) -> None:
@@ -479,9 +479,13 @@ class _Connection(asyncio.Protocol):
         if self._lingers:
             return
         self._lingers = True
+        self._set_deadline(LINGER_S, self.abort)
+
+    def _set_deadline(self, seconds: float, action: Callable[[], None]) -> None:
+        """Replace the deadline. An Alarm would form a cycle, and keep the TLS buffers until the next full collection."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_later(LINGER_S, self.abort)
+        self._timer = self._loop.call_later(seconds, action)
 
     def _leave(self) -> None:
         streams, session, stream, self._stream = self._streams, self._session, self._stream, None

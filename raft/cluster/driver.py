@@ -17,6 +17,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, TypeVarTuple
 
+from keelfs.base.clock import Alarm
 from keelfs.base.log import get_logger
 from keelfs.raft.api import StateMachine
 from keelfs.raft.cluster.calls import PendingCall, PendingCalls
@@ -69,18 +70,17 @@ class NodeDriver:
         self._handling = False
         self._flush_due = False  # there was an input or a proposal since the last flush began
         self._flush_scheduled = False
-        self._relief: asyncio.TimerHandle | None = None  # looks again whether the state machine is overloaded
-        self._timer: asyncio.TimerHandle | None = None
-        self._batch_timer: asyncio.TimerHandle | None = None  # flushes what the node holds back
+        self._relief = Alarm(self._flush_soon)  # looks again whether the state machine is overloaded
+        self._next_tick = Alarm(self.tick)
+        self._batch_timer = Alarm(self._on_batch_timer)  # flushes what the node holds back
         self._batch_at = math.inf  # when it fires
         self._read_at = -math.inf
 
     def close(self) -> None:
         """Neither tick nor flush the node any more."""
         self._closed = True
-        for timer in (self._timer, self._batch_timer):
-            if timer is not None:
-                timer.cancel()
+        for alarm in (self._next_tick, self._batch_timer, self._relief):
+            alarm.close()
 
     # -- inputs ----------------------------------------------------------------------------------------------------------------
 
@@ -109,15 +109,14 @@ class NodeDriver:
 
     def tick(self) -> None:
         """Tick the node now, and from then on whenever it asks for it."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._next_tick.cancel()
         if not self._closed:
             self.input(self._tick)
 
     def _tick(self) -> None:
         delay = self.node.tick()
         self.owner.ticked()
-        self._timer = self._loop.call_later(delay, self.tick)
+        self._next_tick.reset(delay)
 
     def _contained(self, step: Callable[[*Ts], None], *arguments: *Ts) -> None:
         """Run a step. An unexpected exception is a bug that may leave the node half changed, so the node stops sending."""
@@ -185,12 +184,11 @@ class NodeDriver:
         delay = max(self.node.flush_in(), _TIMER_MIN_S)
         at = time.monotonic() + delay
         if at + _TIMER_MIN_S < self._batch_at:
-            if self._batch_timer is not None:
-                self._batch_timer.cancel()
-            self._batch_at, self._batch_timer = at, self._loop.call_later(delay, self._on_batch_timer)
+            self._batch_at = at
+            self._batch_timer.reset(delay)
 
     def _on_batch_timer(self) -> None:
-        self._batch_at, self._batch_timer = math.inf, None
+        self._batch_at = math.inf
         if self._syncer.busy or self.node.flush_in() <= 0:
             self._flush_soon()
         else:
@@ -216,8 +214,7 @@ class NodeDriver:
         bounded amount beyond the last report."""
         applied = self.applied
         if applied and self._state.overloaded:
-            if self._relief is None or self._relief.when() <= self._loop.time():
-                self._relief = self._loop.call_later(_OVERLOAD_LOOK_S, self._flush_soon)
+            self._relief.set(_OVERLOAD_LOOK_S)
             return
         while applied:
             self.node.applied(*applied.popleft())

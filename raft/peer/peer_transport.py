@@ -29,6 +29,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from keelfs.base.clock import Alarm
 from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
@@ -125,7 +126,7 @@ class PeerTransport:
         self._strangers: dict[PeerConnection, None] = {}  # the oldest first
         self._dialers: dict[str, PeerDialer] = {}
         self._server: asyncio.Server | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._next_tick = Alarm(self._tick)
         self._ticked_at = clock()
         self._saved_at = clock()
         self._closing = False
@@ -140,7 +141,7 @@ class PeerTransport:
         self._server = await loop.create_server(self._accept, host or None, port)
         bound = self._server.sockets[0].getsockname()
         self._ticked_at = self._saved_at = self._clock()
-        self._timer = loop.call_later(self._limits.ping_s / 2, self._tick)
+        self._next_tick.set(self._limits.ping_s / 2)
         self.reconcile()
         return join_address(bound[0], bound[1])
 
@@ -192,8 +193,7 @@ class PeerTransport:
     async def close(self) -> None:
         """Send queued data, for at most a second, and close everything. No callbacks after that."""
         self._closing = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._next_tick.cancel()
         dialers = list(self._dialers.values())
         self._dialers.clear()
         for dialer in dialers:
@@ -384,7 +384,7 @@ class PeerTransport:
     def _tick(self) -> None:
         """Ping silent peers. Drop those that do not answer, or whose certificate is no longer valid."""
         limits, now = self._limits, self._clock()
-        self._timer = self._loop.call_later(limits.ping_s / 2, self._tick)
+        self._next_tick.set(limits.ping_s / 2)
         paused = now - self._ticked_at > limits.ping_s
         self._ticked_at = now
         for connection in list(self._open.values()):

@@ -220,8 +220,8 @@ async def test_a_partial_copy_of_an_earlier_leader_is_removed_before_the_next_cl
     bench = await ready()
     answer = await bench.half_done()
     bench.log.error = NotLeader(None)
-    bench.clones.end()
-    await bench.clones.stopped()
+    bench.clones.tasks.cancel()
+    await bench.clones.tasks.wait()
     assert not answer.done()
     await settle(lambda: bench.log.failures)
     assert bench.staged == bench.head.total == 1

@@ -56,8 +56,8 @@ async def test_a_silent_prompt_follower_is_replaced_without_a_heartbeat(cluster:
     node.timing = Timing(heartbeat_s=600, election_min_s=1800, election_max_s=3600)
     for each in cluster.nodes.values():
         each.up.abstain()
-    assert leader._driver._timer is not None
-    leader._driver._timer.cancel()  # only the batch's timer is left
+    assert leader._driver._next_tick.is_set
+    leader._driver._next_tick.cancel()  # only the batch's timer is left
     node.batching.close(time.monotonic() + 600, node.raft_log.last_index, node.round, node.commit_index)
     assert await asyncio.wait_for(leader.propose(b"second"), 60) == 2
     assert node.batching.prompt != [silent]
@@ -408,8 +408,8 @@ async def slow_disk(tmp_path: Path) -> AsyncIterator[tuple[Node, threading.Event
 
 async def test_a_proposal_made_during_a_sync_is_in_the_next_one(slow_disk: tuple[Node, threading.Event]) -> None:
     node, ready = slow_disk
-    assert node.up._driver._timer is not None
-    node.up._driver._timer.cancel()  # the next heartbeat would take it along
+    assert node.up._driver._next_tick.is_set
+    node.up._driver._next_tick.cancel()  # the next heartbeat would take it along
     first = node.up.propose(b"first")
     await until(lambda: node.up.busy, "a sync runs")
     second = node.up.propose(b"second")
