@@ -9,18 +9,23 @@ every earlier session has reconnected or expired, because only the clients know 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
 from keelfs.base.log import get_logger
 from keelfs.core import entry as ops
+from keelfs.core import quarantine, reads, volumes
+from keelfs.core.cluster import moves
 from keelfs.core.declaration import Does
 from keelfs.core.entry import Item, Result
+from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.model import Ino
 from keelfs.core.operations import types_that
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.raft.errors import ReplicationError
 
 _log = get_logger(__name__)
@@ -33,11 +38,12 @@ _RETRY_S: Final = 1.0
 class Orphans:
     """The set of orphans, and the task that reaps them."""
 
-    def __init__(self, writes: Writes, held: Callable[[int], bool], orphan_of: Callable[[int], int]) -> None:
-        """`orphan_of`: returns the volume of an orphan, or 0 if the inode is not an orphan or is gone."""
+    def __init__(self, txn: ReadTxn, writes: Writes, open_files: OpenFiles) -> None:
+        self._txn = txn
         self._writes = writes
-        self._held = held
-        self._orphan_of = orphan_of
+        self._held = open_files.held
+        open_files.on_free = self.freed
+        self._arrived: set[int] = set()  # volumes that a move has brought, and whose open files are not known yet
         self._orphans: set[int] = set()
         self._ready: dict[int, None] = {}  # orphans that are not open, in the order in which they became so
         self._reaping: set[int] = set()  # in a proposed Reap, and not known to be gone
@@ -53,8 +59,19 @@ class Orphans:
         self._orphans.update(inodes)
         self._grace = True
 
+    def begin_grace(self, volume: int) -> None:
+        """Remove nothing from a volume that has arrived, until `end_grace`."""
+        self._arrived.add(volume)
+
+    def may_remove(self, volume: int) -> bool:
+        """Whether a move still lets this leader know the volume's open files."""
+        return volume not in self._arrived and not moves.is_frozen(self._txn, volume)
+
     def end_grace(self) -> None:
         """Start reaping: every session from before the start has reconnected or ended, so all open files are known."""
+        if self._arrived:
+            self._arrived.clear()
+            self.load(reads.orphans(self._txn))
         if not self._grace:
             return
         self._grace = False
@@ -112,6 +129,17 @@ class Orphans:
                     batch.setdefault(volume, []).append(ino)
                     self._reaping.add(ino)  # now: an open that is answered before the Reap is proposed would lose its file
         return batch
+
+    def _orphan_of(self, ino: int) -> int:
+        """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
+        another leadership begins after the repair. Also 0 while a move prevents it; `end_grace` loads the orphans again."""
+        store = self._txn
+        try:
+            inode = reads.getattr(store, ino)
+        except (FsError, CorruptState):
+            return volumes.CLUSTER
+        must_stay = inode.nlink or quarantine.find(store, inode.volume) is not None or not self.may_remove(inode.volume)
+        return volumes.CLUSTER if must_stay else inode.volume
 
     async def _reap(self, batch: list[int]) -> bool:
         try:

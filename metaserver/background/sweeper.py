@@ -9,7 +9,6 @@ applied. A new leader finds the remaining work in the state.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from itertools import takewhile
 from typing import Final
 
@@ -25,9 +24,11 @@ from keelfs.core.model import Ino, Inode
 from keelfs.core.ops import sweep
 from keelfs.core.tree import tree_removal
 from keelfs.metaserver.background.evictions import Evictions
+from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.replica.observers import Handlers
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.session.open_files import OpenFiles
+from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.raft.errors import ReplicationError
 
@@ -50,19 +51,18 @@ class Sweeper:
         txn: LayeredStore,
         writes: Writes,
         open_files: OpenFiles,
+        orphans: Orphans,
+        pressure: Checkpointer,
         interval_s: float = INTERVAL_S,
-        pace: Callable[[], Awaitable[None]] | None = None,
-        may_remove: Callable[[int], bool] = lambda volume: True,
     ) -> None:
-        """`interval_s`: how often the trash is checked. `pace` returns when the store has capacity to spare: removing inodes is
-        faster than writing the changes to disk, and clients would have to wait for that. `may_remove`: whether the
-        open files of a volume are known."""
-        self._may_remove = may_remove
+        """`interval_s`: how often the trash is checked. Each step waits until the store has capacity to spare: removing
+        inodes is faster than writing the changes to disk, and clients would have to wait for that."""
+        self._may_remove = orphans.may_remove
         self._txn = txn
         self._writes = writes
         self._open_files = open_files
         self._interval_s = interval_s
-        self._pace = pace
+        self._pressure = pressure
         self._allowed = asyncio.Event()
         self._wake = asyncio.Event()
         self._volume = 0  # the volume that is being swept
@@ -164,8 +164,7 @@ class Sweeper:
                 self._wake.set()
                 break
             self._volume = volume
-            if self._pace is not None:
-                await self._pace()
+            await self._pressure.wait_for_capacity()
             if not self._may_remove(volume):
                 break
             held, since = self._held(), self._txn.index_applied + succession.versions_ahead(self._txn)

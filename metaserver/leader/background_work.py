@@ -8,10 +8,9 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final, Protocol
 
-from keelfs.core import machine, quarantine, reads, volumes
+from keelfs.core import machine, quarantine, reads
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import Reap
-from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
@@ -64,11 +63,8 @@ class BackgroundWork:
         self._stores = stores
         self._backups = backups
         self._leader = leader
-        self._in_grace: set[int] = set()  # volumes that have arrived, and whose open files are not known yet
-        self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
-        self.sweeper: Final = Sweeper(
-            store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity, may_remove=self._may_remove
-        )
+        self.orphans: Final = Orphans(store, writes, tables.open_files)
+        self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, resources.pressure)
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
@@ -96,18 +92,11 @@ class BackgroundWork:
 
     def begin_grace(self, volume: int) -> None:
         """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
-        self._in_grace.add(volume)
+        self.orphans.begin_grace(volume)
         self.clones.clear_volume(volume)
-
-    def _may_remove(self, volume: int) -> bool:
-        """Whether a move still lets this leader know the volume's open files."""
-        return volume not in self._in_grace and not moves.is_frozen(self._resources.store, volume)
 
     def end_grace(self) -> None:
         """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""
-        if self._in_grace:
-            self._in_grace.clear()
-            self.orphans.load(reads.orphans(self._resources.store))
         self.orphans.end_grace()
         self.sweeper.allow()
 
@@ -122,17 +111,6 @@ class BackgroundWork:
             if self._resources.store.index_applied == index:
                 with contextlib.suppress(ReplicationError):
                     await self._writes.call(Reap((), 1))  # it changes nothing but the time
-
-    def _orphan_of(self, ino: int) -> int:
-        """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
-        another leadership begins after the repair. Also 0 while a move prevents it; `end_grace` loads the orphans again."""
-        store = self._resources.store
-        try:
-            inode = reads.getattr(store, ino)
-        except (FsError, CorruptState):
-            return volumes.CLUSTER
-        must_stay = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
-        return volumes.CLUSTER if must_stay else inode.volume
 
     # --- DeleteQueue ---
 

@@ -84,7 +84,7 @@ class LeaderState(ServingState, WriteConditions):
         else:
             self.writes = MirrorWrites(resources.replicator, store, resources.time.steady_ns, _why_read_only(source))
             sessions = self._local_sessions(resources)
-        tables, writes = LeaderTables(resources, sessions, self._on_free), self.writes
+        tables, writes = LeaderTables(resources, sessions), self.writes
         super().__init__(resources, tables, stores)
         self.leases: Final = tables.leases
         self.leasing: Final = Leasing(resources, tables, writes, stores, self.owns_data)
@@ -305,6 +305,3 @@ class LeaderState(ServingState, WriteConditions):
 
     def on_all_back(self) -> None:
         self.background.end_grace()
-
-    def _on_free(self, ino: int) -> None:
-        self.background.orphans.freed(ino)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from keelfs.core import machine
@@ -19,11 +18,9 @@ from keelfs.protos.meta_pb2 import Notification
 
 
 class LeaderTables(SessionTables):
-    """`on_free(ino)` is called when no session has the inode open any more."""
-
-    def __init__(self, resources: ServerResources, sessions: Sessions, on_free: Callable[[int], None]) -> None:
+    def __init__(self, resources: ServerResources, sessions: Sessions) -> None:
         self.leases: Final = LeaseTable(resources.store, sessions, resources.clock)
-        super().__init__(resources, sessions, on_free, self.leases.covers)
+        super().__init__(resources, sessions, self.leases.covers)
         self._txn = resources.store
         self.reservations: Final = Reservations(resources.store, resources.clock, resources.time.steady_ns, self)
 

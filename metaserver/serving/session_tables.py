@@ -27,20 +27,19 @@ _log = get_logger(__name__)
 
 class SessionTables:
     """`forwarded`: the streams whose sessions are at the leader, or at a mirror's source. Only a leader has a use for
-    `on_free` (see OpenFiles) and `is_leased` (see CacheInterest)."""
+    `is_leased` (see CacheInterest)."""
 
     def __init__(
         self,
         resources: ServerResources,
         sessions: Sessions,
-        on_free: Callable[[int], None] = lambda ino: None,
         is_leased: Callable[[Item, Result], bool] = lambda item, result: False,
     ) -> None:
         store, clock = resources.store, resources.clock
         self.sessions: Final = sessions
         self.streams: Final = StreamTable(store, resources.addresses())
         self.forwarded: Final[dict[Stream, Forwarded]] = {}
-        self.open_files: Final = OpenFiles(on_free)
+        self.open_files: Final = OpenFiles()
         self.shown: Final = WithSnapshots(store)  # the state as sessions see it
         self.locks: Final = LockCounts(store)
         self.permits: Final = Permits(self.shown, resources.policy, self.open_files)

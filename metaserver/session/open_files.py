@@ -31,10 +31,10 @@ def too_many_open() -> FsError:
 
 
 class OpenFiles:
-    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode."""
+    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode. The leader's Orphans set it."""
 
-    def __init__(self, on_free: Callable[[int], None]) -> None:
-        self._on_free = on_free
+    def __init__(self) -> None:
+        self.on_free: Callable[[int], None] = lambda ino: None
         self._by_session: dict[int, set[int]] = {}
         self._restricted: set[int] = set()
         self._doubted: dict[int, set[int]] = {}  # by session: held inodes that its last attach has not listed
@@ -65,7 +65,7 @@ class OpenFiles:
             if not table and self._presumed_by.get(session) is table:  # `attach` may have dropped it
                 del self._presumed_by[session]
         if ino not in self._presumed:
-            self._on_free(ino)
+            self.on_free(ino)
 
     def presumed_among(self, session: int, inodes: Iterable[int]) -> set[int]:
         """Those of the inodes that are presumed open in the session."""
@@ -182,4 +182,4 @@ class OpenFiles:
             opener.discard(session)
         if opener == session or not opener:
             self._openers.pop(ino, None)
-            self._on_free(ino)
+            self.on_free(ino)

@@ -211,7 +211,8 @@ async def test_the_file_outlives_keelfs_rmr(both: Scene) -> None:
 def test_presumptions_end_in_any_order_and_after_a_new_attach() -> None:
     """A file was renamed and then removed. Only the first change had to wait for a report."""
     freed: list[int] = []
-    files = OpenFiles(freed.append)
+    files = OpenFiles()
+    files.on_free = freed.append
     end_first, end_second = files.presume(7, {1}), files.presume(7, {1})
     end_second()
     assert files.may_be_open(1, 7)

@@ -151,7 +151,7 @@ async def test_damaged_or_huge_packed_entries_are_an_error(part: bytes) -> None:
 
 
 async def test_the_watches_of_ended_streams_reach_no_successor() -> None:
-    interest = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles(print))
+    interest = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles())
     streams = [bare_stream(volume=1, session=at) for at in range(1, 65)]
     for stream in streams:
         interest.join(stream)

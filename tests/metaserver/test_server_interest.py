@@ -156,7 +156,7 @@ def named(op):
 class World:
     def __init__(self, bench, watches_max):
         self.bench = bench
-        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: 0.0, lambda stream: None), OpenFiles(print))
+        self.interest = CacheInterest(watches_max, Acknowledgements(lambda: 0.0, lambda stream: None), OpenFiles())
         self.inodes = [bench.volume.root]
         bench.state.observers.add(self.interest)
 
@@ -318,7 +318,7 @@ def test_a_frame_says_a_thing_once():
 
 
 def test_a_stream_in_a_snapshot_has_one_watch():
-    interest, stream = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles(print)), bare_stream(volume=1)
+    interest, stream = CacheInterest(100, Acknowledgements(float, pytest.fail), OpenFiles()), bare_stream(volume=1)
     stream.snapshot = slot = 7
     interest.join(stream)
     for ino in range(2, 50):

@@ -21,7 +21,8 @@ from tests.waiting import until
 @given(st.lists(st.tuples(st.sampled_from(["add", "release", "drop", "replace"]), st.integers(1, 3), st.integers(1, 4))))
 def test_holds_are_a_set_of_pairs(steps):
     model, freed = set(), []
-    holds = OpenFiles(freed.append)
+    holds = OpenFiles()
+    holds.on_free = freed.append
     for step, session, ino in steps:
         before = {held for _, held in model}
         freed.clear()
@@ -49,15 +50,9 @@ def test_holds_are_a_set_of_pairs(steps):
 class Parts:
     def __init__(self, bench):
         self.bench = bench
-        self.orphans = Orphans(bench.writes, lambda ino: self.holds.held(ino), self.is_orphan)
-        self.holds = OpenFiles(self.orphans.freed)
+        self.holds = OpenFiles()
+        self.orphans = Orphans(bench.store, bench.writes, self.holds)
         bench.state.observers.add(self.orphans)
-
-    def is_orphan(self, ino):
-        try:
-            return reads.getattr(self.bench.store, ino).nlink == 0
-        except FsError:
-            return False
 
     def exists(self, ino):
         try:
@@ -214,7 +209,8 @@ async def test_reaping_waits_out_a_log_that_fails():
 async def test_very_many_open_files_come_and_go_in_steps_and_none_is_freed_early(monkeypatch):
     monkeypatch.setattr("keelfs.metaserver.session.open_files._STEP", 2)
     freed = []
-    holds = OpenFiles(freed.append)
+    holds = OpenFiles()
+    holds.on_free = freed.append
     holds.attach(1, set(range(10)))
     assert all(holds.held(ino) and holds.is_open_elsewhere(2, ino) for ino in range(10))
     holds.drop_session(1)

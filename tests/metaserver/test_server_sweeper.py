@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock, Mock
 
 from instant_log import Bench, settle
 
@@ -25,11 +26,12 @@ DAY_S = 86400
 class Parts:
     """What a leadership has of it. Another one on the same bench is the next leader's."""
 
-    def __init__(self, bench, **options):
+    def __init__(self, bench, pace=None):
         self.bench = bench
-        self.orphans = Orphans(bench.writes, lambda ino: self.holds.held(ino), lambda ino: not self.nlink(ino))
-        self.holds = OpenFiles(self.orphans.freed)
-        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, interval_s=0.001, **options)
+        self.holds = OpenFiles()
+        self.orphans = Orphans(bench.store, bench.writes, self.holds)
+        pressure = Mock(wait_for_capacity=pace or AsyncMock())
+        self.sweeper = Sweeper(bench.store, bench.writes, self.holds, self.orphans, pressure, interval_s=0.001)
         bench.state.observers = Observers(self.orphans, self.sweeper)
         self.orphans.end_grace()
         self.tasks = [asyncio.create_task(self.sweeper.run()), asyncio.create_task(self.orphans.run())]
