@@ -7,11 +7,11 @@ server would switch back and forth with every deletion.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from keelfs.base.log import get_logger
+from keelfs.metaserver.resources import ServerResources
 
 _log = get_logger(__name__)
 
@@ -27,51 +27,39 @@ def free_bytes(directory: Path) -> int:
 
 
 class SpaceWatch:
-    """Detects a shortage of space. `report` is called with a readable reason when space becomes short, and with None when the
-    shortage is over."""
+    """Detects a shortage of space. `reason`: readable; None while there is none."""
 
-    def __init__(
-        self,
-        *,
-        free: Callable[[], int],
-        reserve_bytes: int,
-        store_full: Callable[[], str],
-        log_low: Callable[[], bool],
-        report: Callable[[str | None], None],
-    ) -> None:
-        self._free = free
-        self._reserve_bytes = reserve_bytes
-        self._store_full = store_full
-        self._log_low = log_low
-        self._report = report
+    def __init__(self, resources: ServerResources) -> None:
+        self._resources = resources
+        self._reserve_bytes = resources.config.reserve_bytes
         self._log_low_looks = 0
         self.reason: str | None = None
 
-    def look(self) -> None:
-        """Check the space and report a change."""
+    def look(self) -> bool:
+        """Check the space. Returns whether `reason` has changed."""
         reason = self._find()
         if reason is not None and self.reason is None:
             _log.error("space is short: only operations that free space are accepted", reason=reason)
         elif reason is None and self.reason is not None:
             _log.info("there is space again")
-        if reason != self.reason:
-            self.reason = reason
-            self._report(reason)
+        before, self.reason = self.reason, reason
+        return reason != before
 
     def available_bytes(self) -> int:
         """What is left of the reserve."""
-        return 0 if self._store_full() else min(self._free(), self._reserve_bytes)
+        return (
+            0 if self._resources.pressure.full_reason else min(free_bytes(self._resources.config.data_dir), self._reserve_bytes)
+        )
 
     def _find(self) -> str | None:
-        full = self._store_full()
-        if full:
+        if full := self._resources.pressure.full_reason:
             return f"the metadata store is full: {full}"
-        free = self._free()
+        free = free_bytes(self._resources.config.data_dir)
         needed = self._reserve_bytes if self.reason is None else self._reserve_bytes + self._reserve_bytes // 4
         if free < needed:
             return f"the metadata server's disk is nearly full: {free >> 20} MiB free, {needed >> 20} MiB kept in reserve"
         # The log also lacks a spare segment while it prepares the next one. Space is short only if none appears for some time.
-        self._log_low_looks = self._log_low_looks + 1 if self._log_low() else 0
+        self._log_low_looks = self._log_low_looks + 1 if self._resources.replicator.space_low else 0
         if self._log_low_looks > LOG_LOW_LOOKS and free < LOG_LOW_FREE_BYTES:
             return "the metadata server's disk has no space for the log"
         return None

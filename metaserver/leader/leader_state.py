@@ -82,7 +82,7 @@ class LeaderState(ServingState, WriteConditions):
             record_of, ttl_s = partial(reads.session, store), config.session_ttl_s
             sessions = Sessions(self.writes, record_of, resources.clock, self, ttl_s=ttl_s, sessions_max=config.sessions_max)
         else:
-            self.writes = MirrorWrites(resources.replicator, store, resources.time.steady_ns, _why_read_only(source))
+            self.writes = MirrorWrites(resources, _why_read_only(source))
             sessions = self._local_sessions(resources)
         tables, writes = LeaderTables(resources, sessions), self.writes
         super().__init__(resources, tables, stores)
@@ -126,6 +126,7 @@ class LeaderState(ServingState, WriteConditions):
         )
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
+        self._space = space.SpaceWatch(resources)
         self.setting_backups: Final = asyncio.Lock()
 
     async def _wait_for_proxies(self) -> None:
@@ -231,22 +232,15 @@ class LeaderState(ServingState, WriteConditions):
         tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
         if resources.in_cluster:
             tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
-        self._watch_space()
+        tasks.every(space.INTERVAL_S, "space", self._look_at_space)
+        self._look_at_space()
+        tasks.start(
+            "reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, self._space.available_bytes)
+        )
 
-    def _watch_space(self) -> None:
-        resources = self._resources
-        watch = space.SpaceWatch(
-            free=lambda: space.free_bytes(resources.config.data_dir),
-            reserve_bytes=resources.config.reserve_bytes,
-            store_full=lambda: resources.pressure.full_reason,
-            log_low=lambda: resources.replicator.space_low,
-            report=self.space_short,
-        )
-        self._tasks.every(space.INTERVAL_S, "space", watch.look)
-        watch.look()
-        self._tasks.start(
-            "reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, watch.available_bytes)
-        )
+    def _look_at_space(self) -> None:
+        if self._space.look():
+            self.space_short(self._space.reason)
 
     def announce_members(self) -> None:
         self.tables.streams.announce_members(self._resources.addresses(), len(self.sessions))

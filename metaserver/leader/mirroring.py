@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from keelfs.core.cluster import mirror, succession
-from keelfs.core.entry import Fence
 from keelfs.metaserver.leader.tasks import LeaderTasks
-from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
 from keelfs.metaserver.mirror.known_mirrors import Mirrors
 from keelfs.metaserver.mirror.mirror_store import Copying
-from keelfs.metaserver.mirror.other_cluster import OtherCluster
 from keelfs.metaserver.mirror.progress_reports import Reports
 from keelfs.metaserver.mirror.promotion import Predecessor, Siblings
 from keelfs.metaserver.replica.writes import Writes
@@ -31,18 +27,16 @@ class Mirroring:
         store, config = resources.store, resources.config
         self._resources = resources
         self.source: Final = source
-        self.followed_by: Final = Mirrors(
-            store, writes, resources.clock, resources.last_record, retention_s=config.mirror_retention_s
-        )
-        self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns)
+        self.followed_by: Final = Mirrors(resources, writes)
+        self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
         self.follower: Follower | None = None
         self.reports: Reports | None = None
         self.forwarded_sessions: ForwardedSessions | None = None
         self.predecessor: Predecessor | None = None
         if source is not None:
-            self.follower = Follower(resources, self._follow_successor)
+            self.follower = Follower(resources)
             self.reports = Reports(resources, source, self.follower)
-            self.forwarded_sessions = self._make_forwarded_sessions(source, sessions, self.follower, self.reports)
+            self.forwarded_sessions = ForwardedSessions(resources, source, sessions, self.follower, self.reports)
         elif (turn := succession.predecessor(store)) is not None and turn.own == resources.cluster_id():
             self.predecessor = Predecessor(resources, turn)
 
@@ -63,23 +57,3 @@ class Mirroring:
     async def close(self) -> None:
         if self.forwarded_sessions is not None:
             await self.forwarded_sessions.close()
-
-    def _make_forwarded_sessions(
-        self, source: mirror.Mirror, sessions: Sessions, follower: Follower, reports: Reports
-    ) -> ForwardedSessions:
-        """Mounts' changes go to the source itself. If records come through another mirror, contact with that mirror says
-        nothing about the source, and the follower must not switch to the source's leader."""
-        resources = self._resources
-        if source.through:
-            is_reachable, found = (lambda: not reports.trouble), (lambda _: None)
-        else:
-            is_reachable, found = (lambda: not follower.source_report.trouble), follower.prefer
-        cluster = OtherCluster(source.source, resources.config.tls)
-        return ForwardedSessions(resources.store, sessions, cluster, is_reachable, found, resources.clock)
-
-    async def _follow_successor(self, proposing: asyncio.Lock, fence: Fence) -> bool:
-        """Follow the source's successor. If the successor is this cluster, a promotion is in progress: do nothing."""
-        if fence.cluster == self._resources.cluster_id():
-            return False
-        await new_source.turn(self._resources, proposing, fence.source)
-        return True

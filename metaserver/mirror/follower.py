@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import errno
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
@@ -28,6 +28,7 @@ from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.changelog.block import Damaged, inflate
 from keelfs.metaserver.limits.walks import WALKS_S, Walks
+from keelfs.metaserver.mirror import new_source
 from keelfs.metaserver.mirror.other_cluster import CallFailed, certificates, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -40,8 +41,6 @@ _Items = tuple[Item, ...]
 
 _log = get_logger(__name__)
 
-#: Advice when the source no longer has the next records.
-ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
 _MOVED: Final = "if the source has new addresses, run: keelfs mirror follow --source ADDRESSES"
 _AGAIN_S: Final = 0.5
 _HOPELESS_AGAIN_S: Final = 10.0
@@ -79,15 +78,13 @@ class SourceReport(NamedTuple):
 class Follower:
     """Follows the source. `run` lasts until cancelled."""
 
-    def __init__(self, resources: ServerResources, turn: Callable[[asyncio.Lock, Fence], Awaitable[bool]]) -> None:
-        """`turn` makes this cluster follow the one that has replaced the source, and raises FsError if that is
-        impossible. It returns False if this cluster is the successor."""
+    def __init__(self, resources: ServerResources) -> None:
+        self._resources = resources
         self._txn = resources.store
         self._pressure = resources.pressure
         self._replicator = resources.replicator
         self._tls = resources.config.tls
         self._clock = resources.clock
-        self._turn = turn
         self._leader = ""
         self.source_report = SourceReport()
         self.has_other_history = False  # than the cluster at the source's addresses, until that sends records again
@@ -123,7 +120,7 @@ class Follower:
                 self.has_other_history |= error.reason == "other-history"
                 needs_copy = error.code in _HOPELESS
                 is_silent = error.code is grpc.StatusCode.UNAVAILABLE and not error.reason
-                advice = f"; {ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
+                advice = f"; {new_source.ANEW}" if needs_copy else f"; {_MOVED}" if is_silent else ""
                 self._trouble(f"{address}: {error}{advice}", needs_copy=needs_copy)
                 wait_s = _HOPELESS_AGAIN_S if needs_copy else _AGAIN_S
             except _Halted as error:
@@ -144,8 +141,10 @@ class Follower:
         """Follow the cluster that replaced the source. Success ends this leadership; otherwise returns the seconds until the
         next attempt."""
         try:
-            if not await self._turn(self.proposing, fence):
+            if fence.cluster == self._resources.cluster_id():
                 self._trouble("the source accepts no writes, because this mirror is being promoted; finish the promotion")
+            else:
+                await new_source.turn(self._resources, self.proposing, fence.source)
         except FsError as error:
             needs_copy = error.errno == errno.ESTALE
             self._trouble(f"{fence.source} has been promoted and cannot be followed: {error}", needs_copy=needs_copy)

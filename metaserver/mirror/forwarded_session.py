@@ -21,11 +21,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
+from keelfs.core.cluster import mirror
 from keelfs.core.declaration import Depends
 from keelfs.core.operations import requests_with
+from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.read_barrier import Reached
 from keelfs.metaserver.session.endings import DETACHED, SLOW, Ending
 from keelfs.metaserver.session.sessions import LiveSession
@@ -62,18 +64,17 @@ class SourceAway(ReplicationError):
 
 class ForwardedSession:
     """Implements Forwarded. `source` is the attached stream at the source; None: the source cannot be reached.
-    `arrived` returns the source's index that the state here has reached. `ttl_s` is the session's time-to-live at the
-    source."""
+    `ttl_s` is the session's time-to-live at the source."""
 
     def __init__(
         self,
+        txn: ReadTxn,
         session: LiveSession,
         source: ClientStream | None,
         *,
         strong: bool,
         ttl_s: float,
         limited: bool,
-        arrived: Callable[[], int],
         settings_json: str = "",
     ) -> None:
         self.session: Final = session
@@ -82,7 +83,7 @@ class ForwardedSession:
         self._ttl_s = ttl_s
         self._limited = limited
         self._source = source
-        self._arrived = arrived
+        self._txn = txn
         self._stream: Stream | None = None
         self._held: deque[tuple[int, meta_pb2.ServerFrame]] = deque()
         self._held_bytes = 0
@@ -211,7 +212,8 @@ class ForwardedSession:
 
     def release(self) -> None:
         """Deliver the answers that the state here has caught up with."""
-        arrived = self._arrived() if self._held else 0
+        at = mirror.find(self._txn) if self._held else None
+        arrived = at.index if at is not None else 0
         while self._held and self._held[0][0] <= arrived:
             _, frame = self._held.popleft()
             self._held_bytes -= frame.ByteSize()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -19,11 +19,13 @@ from keelfs.core.access import grant as grants
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Ino, SessionRecord
-from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.permit import Permit
+from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.forwarded_session import BACK, ForwardedSession, ending_of
 from keelfs.metaserver.mirror.other_cluster import CallFailed, OtherCluster
+from keelfs.metaserver.mirror.progress_reports import Reports
+from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.forwarding import Forwarded
 from keelfs.metaserver.session.sessions import AttachRefused, LiveSession, Sessions
@@ -40,28 +42,26 @@ _RENEWED: Final = Ending(End.UNAVAILABLE, "starting", "the mirror reconnects to 
 
 
 class ForwardedSessions:
-    """Implements Forwarding for one leadership at a mirror. `is_reachable` returns whether the source can be reached. `found`
-    gets the admin address of its leader. `run` lasts until cancelled; then call `close`."""
+    """Implements Forwarding for one leadership at a mirror. `run` lasts until cancelled; then call `close`.
+
+    Mounts' changes go to the source itself. If records come through another mirror, contact with that mirror says nothing
+    about the source, and the follower must not switch to the source's leader.
+    """
 
     def __init__(
-        self,
-        txn: ReadTxn,
-        sessions: Sessions,
-        source: OtherCluster,
-        is_reachable: Callable[[], bool],
-        found: Callable[[str], None],
-        clock: Callable[[], float],
+        self, resources: ServerResources, at: mirror.Mirror, sessions: Sessions, follower: Follower, reports: Reports
     ) -> None:
-        self._txn = txn
+        self._txn = resources.store
         self._sessions = sessions
-        self._source = source
-        self._is_reachable = is_reachable
-        self._found = found
-        self._clock = clock
+        self._source = OtherCluster(at.source, resources.config.tls)
+        self._is_direct = not at.through
+        self._follower = follower
+        self._reports = reports
+        self._clock = resources.clock
         self._forwarded_sessions: set[ForwardedSession] = set()
         self._stand_ins: set[int] = set()  # local sessions that should be forwarded
         self._due = False
-        self._credentials = source.credentials()
+        self._credentials = self._source.credentials()
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> ForwardedSession | None:
         if attach.consistency == meta_pb2.LOCAL or self._sessions.get(attach.session) is not None:
@@ -73,19 +73,17 @@ class ForwardedSessions:
             kept = self._kept(attach, volume)
             if kept is None or kept.identity != identity:
                 return None
-            forwarded = ForwardedSession(
-                kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False, arrived=self._arrived
-            )
+            forwarded = ForwardedSession(self._txn, kept, None, strong=strong, ttl_s=self._sessions.ttl_s, limited=False)
         else:
             source, attached = found
             record = SessionRecord(attached.session, volume, Ino(attached.root), attached.secret, attach.client, 0, 0, identity)
             forwarded = ForwardedSession(
+                self._txn,
                 LiveSession(record, self._clock(), awaited=False),
                 source,
                 strong=strong,
                 ttl_s=attached.ttl_ms / 1000,
                 limited=attached.limited,
-                arrived=self._arrived,
                 settings_json=attached.settings_json,
             )
         self._forwarded_sessions.add(forwarded)
@@ -147,9 +145,8 @@ class ForwardedSessions:
                 if forwarded.session.stream is not None:
                     forwarded.session.stream.end(_RENEWED)
 
-    def _arrived(self) -> int:
-        at = mirror.find(self._txn)
-        return at.index if at is not None else 0
+    def _is_reachable(self) -> bool:
+        return not (self._follower.source_report.trouble if self._is_direct else self._reports.trouble)
 
     def _kept(self, attach: meta_pb2.Attach, volume: int) -> LiveSession | None:
         """A mount's session at the source, as recorded in the state here."""
@@ -173,7 +170,8 @@ class ForwardedSessions:
                     for node in self._source.source.split(","):
                         try:
                             found = await self._source.attach(node, relayed)
-                            self._found(self._source.leader)
+                            if self._is_direct:
+                                self._follower.prefer(self._source.leader)
                             return found
                         except CallFailed as error:
                             why = str(error)

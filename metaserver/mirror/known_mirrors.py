@@ -13,7 +13,7 @@ that mirrors can report after the source itself was away.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
@@ -26,6 +26,7 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import changelog_pb2
 
 _log = get_logger(__name__)
@@ -58,26 +59,18 @@ class MirrorProgress(NamedTuple):
 
 
 class Mirrors:
-    """All mirrors of this cluster. `last_record`: the index of this cluster's newest record. `clock` returns monotonic
-    seconds."""
+    """All mirrors of this cluster."""
 
-    def __init__(
-        self,
-        txn: ReadTxn,
-        writes: Writes,
-        clock: Callable[[], float],
-        last_record: Callable[[], int],
-        *,
-        retention_s: float,
-    ) -> None:
-        self._txn = txn
+    def __init__(self, resources: ServerResources, writes: Writes) -> None:
+        retention_s = resources.config.mirror_retention_s
+        self._txn = resources.store
         self._writes = writes
-        self._clock = clock
-        self._last_record = last_record
+        self._clock = resources.clock
+        self._last_record = resources.last_record
         self._retention_ns = int(retention_s * 1e9)
         self._grace_s = min(GRACE_S, retention_s)
         self._last_reports: dict[str, _LastReport] = {}
-        self._began_s = clock()
+        self._began_s = self._clock()
         self._complete_s: dict[str, float] = {}  # when a mirror last reported that it has everything
         self._changes = 0  # entries of this leadership other than notes
         self._noted: dict[str, tuple[float, int]] = {}  # when, and after how many changes; -1: it lacked some

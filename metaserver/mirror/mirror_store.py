@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -62,12 +62,12 @@ class Arrival(NamedTuple):
 class Copying:
     """The copying of one leadership at a mirror. `run` lasts until cancelled."""
 
-    def __init__(self, txn: ReadTxn, replicator: Replicator, config: ServerConfig, clock_ns: Callable[[], int]) -> None:
+    def __init__(self, txn: ReadTxn, replicator: Replicator, config: ServerConfig, now_ns: int) -> None:
         self._txn = txn
         self._replicator = replicator
         self._config = config
         self._arrivals: deque[Arrival] = deque()
-        self._next = clock_ns()  # so that positions of another leadership are not valid here
+        self._next = now_ns  # so that positions of another leadership are not valid here
         self._told = changelog_pb2.CopyReport(trouble="the copying process has not reported yet")
 
     # --- new slices ---

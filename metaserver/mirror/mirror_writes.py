@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 
 from keelfs.core import entry as ops
 from keelfs.core.entry import Item, Result
-from keelfs.core.txn import ReadTxn
 from keelfs.core.volumes import CLUSTER
 from keelfs.metaserver.replica.writes import Done, Writes
-from keelfs.raft.api import Replicator
+from keelfs.metaserver.resources import ServerResources
 
 
 class MirrorWrites(Writes):
     """`why_not`: for a refused operation. The changes of mounts go to the source (forwarded_session.py)."""
 
-    def __init__(self, replicator: Replicator, txn: ReadTxn, clock_ns: Callable[[], int], why_not: str) -> None:
-        super().__init__(replicator, txn, clock_ns)
+    def __init__(self, resources: ServerResources, why_not: str) -> None:
+        super().__init__(resources.replicator, resources.store, resources.time.steady_ns)
         self._refusal = Result(errno.EROFS, why_not)
 
     def submit(self, item: Item, request: bytes | None, done: Done, volume: int = CLUSTER) -> None:

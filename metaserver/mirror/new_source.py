@@ -11,14 +11,13 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Final
 
 from keelfs.base.log import get_logger
 from keelfs.core.cluster import mirror, positions
 from keelfs.core.entry import EndMirror, Item, MirrorRecord, MirrorSource, Op, TurnMirror
 from keelfs.core.errors import FsError
 from keelfs.metaserver.changelog.block import inflate
-from keelfs.metaserver.mirror.follower import ANEW
 from keelfs.metaserver.mirror.other_cluster import OtherCluster, connected
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.applier import Proposal
@@ -26,6 +25,9 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2, admin_pb2_grpc, changelog_pb2, changelog_pb2_grpc
 
 _log = get_logger(__name__)
+
+#: Advice when the source no longer has the next records.
+ANEW: Final = "rebuild this mirror with: keelfs mirror create --replace"
 
 
 async def is_at(resources: ServerResources, cluster: str, addresses: str) -> bool:

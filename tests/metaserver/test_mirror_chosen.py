@@ -35,7 +35,7 @@ class Site:
         self.chosen = self.made(e.MkDir(self.world.root, b"chosen", 0o755, 0, ROOT))
         store = mirror.MirrorStoreRecord("file:///own", 1, 1, whole=True, only=(f"vol/{self.chosen}",))
         self.world.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 1, "id", "host:1", store=store)))
-        self.copying = Copying(self.world.txn, None, None, lambda: 1)  # type: ignore[arg-type]
+        self.copying = Copying(self.world.txn, None, None, 1)  # type: ignore[arg-type]
         self.position = self.copying.arrived(0).position
         self.copied: set[int] = set()
         self.looks = 0

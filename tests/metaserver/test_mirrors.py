@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from keelfs.core import codec, keys, machine
@@ -31,7 +33,10 @@ class Source:
 
     def begin(self):
         """Another node leads."""
-        self.mirrors = Mirrors(self.store, self, lambda: self.now_s, lambda: self.index, retention_s=HOUR)
+        config = Mock(mirror_retention_s=HOUR)
+        self.mirrors = Mirrors(
+            Mock(config=config, store=self.store, clock=lambda: self.now_s, last_record=lambda: self.index), self
+        )
 
     def apply(self, op):
         self.index += 1

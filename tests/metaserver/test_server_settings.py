@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -66,43 +67,44 @@ def test_volume_names_are_simple(name):
 
 
 class WatchedDisk:
-    def __init__(self, reserve=100):
-        self.free, self.full, self.low = 10**12, "", False
+    """It is the server's `pressure` and `replicator` too."""
+
+    def __init__(self):
+        self.free, self.full_reason, self.space_low = 10**12, "", False
         self.said = []
-        self.watch = SpaceWatch(
-            free=lambda: self.free,
-            reserve_bytes=reserve,
-            store_full=lambda: self.full,
-            log_low=lambda: self.low,
-            report=self.said.append,
-        )
+        self.watch = SpaceWatch(Mock(config=Mock(reserve_bytes=100), pressure=self, replicator=self))
+
+    def look(self):
+        with patch("keelfs.metaserver.background.space.free_bytes", return_value=self.free):
+            if self.watch.look():
+                self.said.append(self.watch.reason)
 
 
 def test_space_is_short_below_the_reserve_and_over_only_well_above_it():
     disk = WatchedDisk()
     for free, short in [(100, False), (99, True), (110, True), (124, True), (125, False), (101, False)]:
         disk.free = free
-        disk.watch.look()
+        disk.look()
         assert (disk.watch.reason is not None) == short, free
     assert [reason is None for reason in disk.said] == [False, True]
 
 
 def test_a_full_store_is_short_of_space():
     disk = WatchedDisk()
-    disk.full = "map full"
-    disk.watch.look()
+    disk.full_reason = "map full"
+    disk.look()
     assert "map full" in disk.said[0]
 
 
 def test_a_log_without_spare_segment_is_short_only_when_it_stays_so_and_the_disk_is_small():
     disk = WatchedDisk()
-    disk.low = True
+    disk.space_low = True
     for _ in range(2 * LOG_LOW_LOOKS):
-        disk.watch.look()
+        disk.look()
     assert disk.watch.reason is None
     disk.free = 200 << 20
-    disk.watch.look()
+    disk.look()
     assert "log" in disk.watch.reason
-    disk.low = False
-    disk.watch.look()
+    disk.space_low = False
+    disk.look()
     assert disk.watch.reason is None
