@@ -17,6 +17,7 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.protos.latency import Durations
+from keelfs.raft.api import ClusterControl
 from keelfs.raft.membership import Member
 
 
@@ -33,10 +34,8 @@ class ServerResources:
     on_fatal: Callable[[BaseException], None]
     policy: Policy
     time: NodeTime
-    in_cluster: bool = False  # reads then need a barrier, and waits need a time limit
-    is_shared: Callable[[int], bool] = lambda index: True  # whether a majority is known to have the same state at this index
+    cluster: ClusterControl | None = None  # None on a single node. Otherwise reads need a barrier, and waits a time limit
     on_damage: Callable[[], None] = lambda: None  # called when a read finds damage, which may be on this node only
-    addresses: Callable[[], Sequence[str]] = lambda: ()  # the client addresses of all nodes
     proxied_leader: Callable[[], str] = lambda: ""  # the leader's client address, if the other nodes may serve as proxies
     members: Callable[[], Sequence[Member]] = lambda: ()  # all nodes; a single one is described as in a cluster
     cluster_id: Callable[[], str] = lambda: ""
@@ -45,6 +44,10 @@ class ServerResources:
     totals: NodeTotals = field(default_factory=NodeTotals)
     stalls: Stalls = field(default_factory=Stalls)
     restart: Restart = field(default_factory=Restart)
+
+    def addresses(self) -> list[str]:
+        """The client addresses of the cluster's nodes. Empty on a single node, whose address clients already know."""
+        return [member.client for member in self.cluster.membership.members] if self.cluster is not None else []
 
     def last_record(self) -> int:
         """The index of the changelog's newest record."""

@@ -40,7 +40,6 @@ from keelfs.core import keys, machine, reads
 from keelfs.core.cluster import catalog, mirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.access.policy import Policy
-from keelfs.metaserver.access.trust import Trust
 from keelfs.metaserver.activity.history import UsageHistory
 from keelfs.metaserver.admin import stall_notices
 from keelfs.metaserver.admin.activity_service import ActivityService
@@ -139,7 +138,6 @@ class Server:
         self._end: asyncio.Future[ServerError | None] = asyncio.get_running_loop().create_future()
         self._tasks = BackgroundTasks()
         self._recovered = False
-        self._role_change = asyncio.Event()
         self._ready = ServedAddresses("", "")
 
         # The state, and the log that changes it.
@@ -162,9 +160,9 @@ class Server:
         self._replicator, self._cluster = make_replication(config, self._applier)
 
         # What the node does while it leads.
-        self.policy: Final = self._policy()
+        self.policy: Final = Policy(self.store, config, self._time, self._node_names)
         self.resources = resources = self._resources()
-        self._leadership = Leadership(resources, self._applier, self._cluster, self._role_change.set)
+        self._leadership = Leadership(resources, self._applier)
         self._verification: SelfVerification | None = None
         if self._cluster is not None:
             self._cluster.on_leading = self._leadership.switch
@@ -227,17 +225,6 @@ class Server:
         made.open(Point(store.index_applied, store.digest), reads.sessions(store))
         return made
 
-    def _policy(self) -> Policy:
-        config, now = self.config, self._time
-        return Policy(
-            self.store,
-            self._node_names,
-            now.earliest_s,
-            now.latest_s,
-            trust=Trust(config.tls, now.earliest_s),
-            has_grants=lambda: config.group == catalog.FIRST or catalog.exists(self.store),
-        )
-
     def _resources(self) -> ServerResources:
         return ServerResources(
             config=self.config,
@@ -249,10 +236,8 @@ class Server:
             on_fatal=self._fatal,
             policy=self.policy,
             time=self._time,
-            in_cluster=self._cluster is not None,
-            is_shared=lambda index: self._cluster is None or self._cluster.shared_index() >= index,
+            cluster=self._cluster,
             on_damage=self._on_damage,
-            addresses=self._addresses,
             proxied_leader=self._proxied_leader,
             members=self._members,
             cluster_id=lambda: self.cluster_id,
@@ -375,10 +360,6 @@ class Server:
 
     # --- callbacks for the components ---
 
-    def _addresses(self) -> list[str]:
-        """The client addresses of the cluster's nodes. Empty on a single node, whose address clients already know."""
-        return [member.client for member in self._cluster.membership.members] if self._cluster is not None else []
-
     def _proxied_leader(self) -> str:
         leader = self._leadership.leader
         return leader.client if leader is not None and self._leadership.may_proxy() else ""
@@ -429,8 +410,8 @@ class Server:
 
     async def _watch_health(self) -> None:
         while True:
-            await wait_at_most(self._role_change, health.INTERVAL_S)
-            self._role_change.clear()
+            await wait_at_most(self._leadership.changed, health.INTERVAL_S)
+            self._leadership.changed.clear()
             await self._tell_health()
 
     async def _tell_health(self) -> None:

@@ -9,7 +9,6 @@ The text of a refusal depends only on the caller and its own grants, never on vo
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
@@ -19,10 +18,13 @@ from keelfs.base.log import get_logger
 from keelfs.base.time_of_day import JUMP_NS
 from keelfs.core.access import grant_table
 from keelfs.core.access.grant import NODE, Grant, Mode, Role, intersect
+from keelfs.core.cluster import catalog
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.trust import Trust
+from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.errors import MetaserverError
+from keelfs.metaserver.node_time import NodeTime
 
 _log = get_logger(__name__)
 
@@ -48,26 +50,18 @@ class DeniedToken(Denied):
 
 
 class Policy:
-    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch.
-    `later_clock`: the same, but after a jump of the clock it has the later of the two times (node_time.py)."""
+    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch;
+    after a jump of the clock, the earlier of the two times (node_time.py)."""
 
     def __init__(
-        self,
-        txn: ReadTxn,
-        own_nodes: Callable[[], Collection[str]] = tuple,
-        clock: Callable[[], float] = time.time,
-        later_clock: Callable[[], float] = lambda: 0.0,
-        *,
-        trust: Trust | None = None,
-        has_grants: Callable[[], bool] = lambda: True,
+        self, txn: ReadTxn, config: ServerConfig, time: NodeTime, own_nodes: Callable[[], Collection[str]] = tuple
     ) -> None:
-        """`has_grants`: False while a new Raft group waits for its copy of them."""
-        self._has_grants = has_grants
         self._txn = txn
+        self._group = config.group
+        self._time = time
         self.own_nodes: Final = own_nodes
-        self.clock: Final = clock
-        self._later_clock = later_clock
-        self.trust: Final = trust or Trust()
+        self.clock: Final = time.earliest_s
+        self.trust: Final = Trust(config.tls, time)
         self.refusals: Final[Counter[str]] = Counter()  # by name
         self.suspended: Final[set[Grant]] = set()  # this leader could not log their revocation
         self._window = 0
@@ -77,7 +71,7 @@ class Policy:
         self, verify: Callable[[str, frozenset[bytes], str, float], RemoteCaller], text: str, address: str
     ) -> RemoteCaller:
         """The caller that shows a token or a login. `verify` is from tokens.py. Raises Denied."""
-        now_s, later_s = self.clock(), self._later_clock()
+        now_s, later_s = self.clock(), self._time.latest_s()
         if later_s - now_s > JUMP_NS / 1e9:
             with contextlib.suppress(Denied):
                 return verify(text, self.trust.authorities(), address, later_s)
@@ -90,7 +84,8 @@ class Policy:
         return [one for one in self._unrevoked(name) if not one.has_expired(self.clock())]
 
     def _unrevoked(self, name: str) -> Sequence[Grant]:
-        stored = grant_table.of_name(self._txn, name) if self._has_grants() else ()
+        has_grants = self._group == catalog.FIRST or catalog.exists(self._txn)  # a new Raft group waits for its copy of them
+        stored = grant_table.of_name(self._txn, name) if has_grants else ()
         return [one for one in stored if one not in self.suspended] if self.suspended else stored
 
     def grants(self, caller: RemoteCaller) -> list[Grant]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from keelfs.base.log import get_logger
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.tls.certificate_expiry import Reminder
 
 if TYPE_CHECKING:
@@ -19,9 +18,9 @@ _log = get_logger(__name__)
 class Trust:
     """`files`: None without TLS. `clock`: seconds since the epoch."""
 
-    def __init__(self, files: TlsFiles | None = None, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, files: TlsFiles | None, time: NodeTime) -> None:
         self._files = files
-        self.clock = clock
+        self.clock = time.earliest_s
         self._reminder = Reminder()
         self.standing: CertificateStatus | None = None
 

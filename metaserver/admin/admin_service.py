@@ -103,7 +103,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         await self._reported(call=call)
         pending = {} if call.is_polling else await status.pending_deletion_counts(self._txn)
         reply = admin_pb2.ListVolumesReply(has_groups=referrals.has_groups(self._resources))
-        describer = VolumeDescriber(self._resources, pending, reply.volumes.add)
+        describer = VolumeDescriber(self._resources, pending)
         txn, attaching = self._txn, request.attaching and check_volume_name(request.attaching)
         found = list(reads.volumes(txn))
         if reply.has_groups:  # in one step with the list, so that each volume is in one of the three
@@ -111,7 +111,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             reply.placed.extend(catalog.names(txn, keys.PLACE) if catalog.own_group(txn) == catalog.FIRST else ())
         async for volume in paced(found):
             if not attaching or txn.get(keys.junction(volume.id, attaching)) is not None:
-                describer.describe(volume)  # into a new element of the reply
+                describer.describe(volume, reply.volumes.add())
         return reply
 
     @answering
@@ -247,7 +247,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
-        return VolumeDescriber(self._resources, pending, admin_pb2.Volume).describe(self._find(name))
+        return VolumeDescriber(self._resources, pending).describe(self._find(name), admin_pb2.Volume())
 
     # --- junctions ---
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from keelfs.core import quarantine
 from keelfs.core.cluster import backups, catalog, mirror, moves
@@ -16,14 +16,11 @@ from keelfs.protos import admin_pb2
 
 
 class VolumeDescriber:
-    """For one call. `pending_deletions`: their number by volume. `new` makes an empty message, for example in a list."""
+    """For one call. `pending_deletions`: their number by volume."""
 
-    def __init__(
-        self, resources: ServerResources, pending_deletions: Mapping[int, int], new: Callable[[], admin_pb2.Volume]
-    ) -> None:
+    def __init__(self, resources: ServerResources, pending_deletions: Mapping[int, int]) -> None:
         self._txn = txn = resources.store
         self._pending_deletions = pending_deletions
-        self._new = new
         self._group = resources.config.group if referrals.has_groups(resources) else 0
         self._quarantines = dict(quarantine.all_quarantines(txn))
         self._cluster = mirror.owning_cluster(txn, resources.cluster_id())
@@ -34,9 +31,9 @@ class VolumeDescriber:
             owner=self._cluster,
         )
 
-    def describe(self, volume: Volume) -> admin_pb2.Volume:
-        """Damaged records leave their fields empty, because fsck lists the volumes before it repairs them."""
-        txn, told = self._txn, self._new()
+    def describe(self, volume: Volume, told: admin_pb2.Volume) -> admin_pb2.Volume:
+        """Fill in `told`. Damaged records leave their fields empty, because fsck lists the volumes before it repairs them."""
+        txn = self._txn
         told.CopyFrom(self._shared)
         told.name, told.id, told.root, told.created_ns = volume.name, volume.id, volume.root, volume.created_ns
         told.settings_json = volume.settings_json

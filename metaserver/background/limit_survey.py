@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -27,6 +27,7 @@ from keelfs.core.space import quotas
 from keelfs.core.space.quotas import NEARLY_FULL
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica import quota_accounts
 from keelfs.metaserver.session.quota_reservations import Reservations
 from keelfs.protos import admin_pb2
@@ -107,9 +108,9 @@ def _note_fullest(fullest: dict[int, Fullest], accounts: Iterable[quota_accounts
 class LimitSurvey:
     """The survey of one leadership, which runs `run` as a task."""
 
-    def __init__(self, txn: ReadTxn, clock_ns: Callable[[], int], reservations: Reservations) -> None:
+    def __init__(self, txn: ReadTxn, time: NodeTime, reservations: Reservations) -> None:
         self._txn = txn
-        self._clock_ns = clock_ns
+        self._time = time
         self._reservations = reservations
         self._exceeded: dict[tuple[int, int, int], bytes] = {}  # volume, kind, number -> path
         self._fullest: dict[int, Sequence[Fullest]] = {}  # by volume
@@ -155,7 +156,7 @@ class LimitSurvey:
             limits_bytes = limits_bytes or any(one.bytes or one.soft_bytes for one in limits)
             limits_owners = limits_owners or any(one.held.limits is not None and one.kind != QUOTA_DIRECTORY for one in page)
             above = [one for one in page if one.held.since_ns]
-            for told in await quota_accounts.with_paths(self._txn, volume, above, self._clock_ns()):
+            for told in await quota_accounts.with_paths(self._txn, volume, above, self._time.steady_ns()):
                 key = (volume.id, told.kind, told.number)
                 if len(found) < TOLD_MAX:
                     found[key] = told.path
@@ -191,5 +192,5 @@ class LimitSurvey:
             except (FsError, AdminError, CorruptState):
                 continue  # gone since, or damaged
             if one.held.since_ns:
-                told.append(quota_accounts.described(self._txn, volume, one, self._clock_ns(), path))
+                told.append(quota_accounts.described(self._txn, volume, one, self._time.steady_ns(), path))
         return told

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from keelfs.base.log import get_logger
@@ -31,6 +30,7 @@ from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.background.schedule_rule import has_expired, plan
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.lease.table import LeaseTable
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.writes import Writes
 from keelfs.raft.errors import ReplicationError
 
@@ -59,13 +59,13 @@ def _creator(value: bytes) -> int:
 
 
 class Schedules:
-    """`wall_ns`: the time of day. Each round replaces `overdue`, which is by volume, and then by directory."""
+    """Each round replaces `overdue`, which is by volume, and then by directory."""
 
-    def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int]) -> None:
+    def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, time: NodeTime) -> None:
         self._txn = txn
         self._writes = writes
         self._leases = leases
-        self._wall_ns = wall_ns
+        self._time = time
         self.overdue: dict[int, dict[int, Overdue]] = {}
         self._rounds = 0
 
@@ -136,7 +136,7 @@ class Schedules:
         if footprint.find(txn, ino) is None:
             await self._expire_all(volume.id, ino, keep._asdict(), existing)
             return
-        due = plan(keep._asdict(), existing, self._wall_ns(), self._writes.now_ns)
+        due = plan(keep._asdict(), existing, self._time.wall_ns(), self._writes.now_ns)
         for number in due.delete:
             if schedule.of_directory(txn, volume.id, ino) != keep:  # the user may want to keep more now
                 return

@@ -5,8 +5,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import errno
-from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
@@ -35,14 +34,25 @@ SURVEY_S: Final = 10.0
 PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.BACKUPS)
 
 
+class GroupLeader(Protocol):
+    """The part of a leader's state that the catalog uses."""
+
+    writes: Writes
+
+    def cpu_share(self) -> float: ...
+
+    async def wait_for_proxies(self) -> None:
+        """Return when the proxies have applied all that this leader has."""
+
+
 class Catalog(abc.ABC):
     """For one leadership. `load`: as of the last survey."""
 
-    def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
+    def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
         self._resources = resources
         self._txn = resources.store
-        self._writes = writes
-        self._cpu_share = cpu_share
+        self._writes = leader.writes
+        self._leader = leader
         self.calls: Final = GroupCalls(resources)
         self.load = admin_pb2.GroupLoad()
 
@@ -106,7 +116,7 @@ class Catalog(abc.ABC):
         while True:
             await wait_at_most(now, SURVEY_S)
             now.clear()
-            self.load.cpu = self._cpu_share()
+            self.load.cpu = self._leader.cpu_share()
             unused = await self._review_volumes(unused)
 
     async def _review_volumes(self, were_unused: set[str]) -> set[str]:

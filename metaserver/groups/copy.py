@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from keelfs.base.log import get_logger
@@ -23,9 +23,8 @@ from keelfs.core.cluster.catalog import FIRST, How, Place
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.errors import require_success
-from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog
+from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog, GroupLeader
 from keelfs.metaserver.mirror.other_cluster import CallFailed
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 from keelfs.raft.errors import ReplicationError
@@ -38,17 +37,8 @@ _BATCH: Final = 500
 
 
 class CatalogCopy(Catalog):
-    """`wait_for_proxies` returns when the proxies have applied all that this leader has."""
-
-    def __init__(
-        self,
-        resources: ServerResources,
-        writes: Writes,
-        cpu_share: Callable[[], float],
-        wait_for_proxies: Callable[[], Awaitable[None]],
-    ) -> None:
-        super().__init__(resources, writes, cpu_share)
-        self._wait_for_proxies = wait_for_proxies
+    def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
+        super().__init__(resources, leader)
         self._survey_now = asyncio.Event()  # the whole catalog has come, and it may be an old one from a restore
         self._failing_since_s: float | None = None
         self._current_ns = 0
@@ -115,7 +105,7 @@ class CatalogCopy(Catalog):
         if not catalog.exists(txn):
             await self._log_ops([ops.JoinCatalog(self._resources.config.group, tuple(reply.counters))])
         if reply.whole or any(type(op) is not ops.SetPlace for op in changes):
-            await self._wait_for_proxies()
+            await self._leader.wait_for_proxies()
         if reply.whole:
             self._survey_now.set()
 

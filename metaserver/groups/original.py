@@ -10,7 +10,7 @@ import asyncio
 import errno
 import secrets
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -23,9 +23,8 @@ from keelfs.core.cluster.catalog import FIRST, Group
 from keelfs.core.errors import FsError
 from keelfs.metaserver.errors import require_success
 from keelfs.metaserver.groups import addresses
-from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog
+from keelfs.metaserver.groups.catalog import POLL_S, PREFIXES, Catalog, GroupLeader
 from keelfs.metaserver.replica.observers import Handlers
-from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.protos import admin_pb2
 
@@ -47,8 +46,8 @@ class _Poll(NamedTuple):
 
 
 class Original(Catalog):
-    def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
-        super().__init__(resources, writes, cpu_share)
+    def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
+        super().__init__(resources, leader)
         self._leadership = secrets.randbits(63) + 1
         self._change_count = 0
         self._changed: deque[bytes] = deque(maxlen=_CHANGES_KEPT)  # keys, the newest first

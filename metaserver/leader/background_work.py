@@ -68,8 +68,8 @@ class BackgroundWork:
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
-        self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
-        self.schedules: Final = Schedules(store, writes, leases, resources.time.wall_ns)
+        self.limit_survey: Final = LimitSurvey(store, resources.time, tables.reservations)
+        self.schedules: Final = Schedules(store, writes, leases, resources.time)
 
     def start(self, tasks: LeaderTasks) -> None:
         """Start the tasks that only read the state."""

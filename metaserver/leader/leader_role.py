@@ -43,7 +43,7 @@ class LeaderRole:
         self._writes = writes
         self._admission = admission
         self._requests = requests
-        self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases.may_hold)
+        self._renewals = Renewals(barrier, tables.streams.ending_of, tables.leases)
 
     @property
     def is_full(self) -> bool:

@@ -95,7 +95,7 @@ class LeaderState(ServingState, WriteConditions):
         self.activity: Final = LeaderActivity(resources)
         self.barrier: Final = (
             Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
-            if resources.in_cluster
+            if resources.cluster is not None
             else None
         )
         if source is not None and (forwarding := self.mirroring.forwarded_sessions) is not None:
@@ -119,17 +119,16 @@ class LeaderState(ServingState, WriteConditions):
             if self.barrier is not None and not self.is_mirror
             else None
         )
-        self.catalog: Final[Catalog] = (
-            Original(resources, self.writes, self.activity.cpu_share)
-            if config.group == FIRST
-            else CatalogCopy(resources, self.writes, self.activity.cpu_share, self._wait_for_proxies)
-        )
+        self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
         self._space = space.SpaceWatch(resources)
         self.setting_backups: Final = asyncio.Lock()
 
-    async def _wait_for_proxies(self) -> None:
+    def cpu_share(self) -> float:
+        return self.activity.cpu_share()
+
+    async def wait_for_proxies(self) -> None:
         if self.downlinks is not None:
             await self.downlinks.applied()
 
@@ -230,7 +229,7 @@ class LeaderState(ServingState, WriteConditions):
         self.leasing.start(tasks)
         tasks.start("activity", self.activity.run)
         tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
-        if resources.in_cluster:
+        if resources.cluster is not None:
             tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
         tasks.every(space.INTERVAL_S, "space", self._look_at_space)
         self._look_at_space()
@@ -287,7 +286,8 @@ class LeaderState(ServingState, WriteConditions):
         return self.leases.is_late(session)
 
     def is_shared(self, index: int) -> bool:
-        return self._resources.is_shared(index)
+        cluster = self._resources.cluster
+        return cluster is None or cluster.shared_index() >= index
 
     def on_woken(self, number: int) -> None:
         self.leases.make_late(number)

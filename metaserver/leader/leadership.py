@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from keelfs.base.clock import Alarm
@@ -34,7 +34,6 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
-from keelfs.raft.api import ClusterControl
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 from keelfs.raft.membership import Member
 
@@ -46,22 +45,15 @@ _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced i
 
 
 class Leadership:
-    """`leader_state` is None while this node does not lead. `on_change` is called after each change."""
+    """`leader_state` is None while this node does not lead. `changed` is set after each change."""
 
-    def __init__(
-        self,
-        resources: ServerResources,
-        applier: Applier,
-        cluster: ClusterControl | None,
-        on_change: Callable[[], None] = lambda: None,
-    ) -> None:
-        """`cluster`: None on a single node."""
+    def __init__(self, resources: ServerResources, applier: Applier) -> None:
         self._resources = resources
         self._applier = applier
         self._index_at_start = 0
-        self.cluster: Final = cluster
+        self.cluster: Final = resources.cluster
         self._name = resources.config.name
-        self._on_change = on_change
+        self.changed: Final = asyncio.Event()
         self._closed: Ending | None = STARTING
         self._past: list[ServingState] = []
         self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
@@ -158,7 +150,7 @@ class Leadership:
                 self._begin()
         except Exception as error:
             self._resources.on_fatal(error)
-        self._on_change()
+        self.changed.set()
 
     async def _ask_and_begin(self) -> None:
         """Ask the mirrors whether one has been promoted, then serve. After a promotion, this cluster is fenced."""

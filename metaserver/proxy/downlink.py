@@ -102,10 +102,9 @@ class Downlinks:
 class _Watcher(Stream):
     """Stands for all mounts of a proxy in one volume. The proxy makes their invalidations itself, from the log."""
 
-    def __init__(self, link: ProxyLink, volume: int, number: int, clock: Callable[[], float]) -> None:
-        super().__init__(
-            volume, number, StreamBudget(Share(clock, UNLIMITED)), Throttle(), in_flight_max=0, on_error=lambda *_: None
-        )
+    def __init__(self, leader: Downlinks, link: ProxyLink, volume: int) -> None:
+        budget = StreamBudget(Share(leader.resources.clock, UNLIMITED))
+        super().__init__(volume, next(leader.numbers), budget, Throttle(), in_flight_max=0, on_error=lambda *_: None)
         self.acknowledges = self.cached_opens = True
         self._link = link
 
@@ -260,7 +259,7 @@ class _Downlink:
         return self._watchers[volume]
 
     def _new_watcher(self, volume: int) -> _Watcher:
-        watcher = _Watcher(self._link, volume, next(self._leader.numbers), self._clock)
+        watcher = _Watcher(self._leader, self._link, volume)
         watcher.lease_ends_s = self._lease_ends_s
         if self._link.is_open:
             self._leader.interest.join(watcher)

@@ -121,7 +121,7 @@ class Attachments:
             on_error=on_error,
             guard=self._permits.guard(permit, session.id),
             barrier=(forwarded and forwarded.barrier) or self._role.barrier,
-            wall_ns=resources.time.wall_ns if forwarded is None else None,  # otherwise files get the source's time
+            time=resources.time if forwarded is None else None,  # otherwise files get the source's time
             position=resources.position if attach.relayed else None,
         )
         stream.process = attach.process

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.streams import Stream
@@ -21,17 +22,18 @@ GATHER_S: Final = 0.05
 
 class Renewals:
     """The renewals of one leadership. `barrier`: None on a single node. `ending_of`: how a stream ends without a majority.
-    `may_hold`: whether a session may have exclusive leases. A proxy renews the other mounts by itself."""
+    `leases`: the leader's, which tell whether a session may have exclusive ones.
+    A proxy renews the other mounts by itself."""
 
     def __init__(
         self,
         barrier: Barrier | None,
         ending_of: Callable[[ReplicationError], Ending],
-        may_hold: Callable[[int], bool] = lambda session: True,
+        leases: LeaseTable | None = None,
         gather_s: float = GATHER_S,
     ) -> None:
         self._gather_s = gather_s
-        self._may_hold = may_hold
+        self._leases = leases
         self._barrier = barrier
         self._ending_of = ending_of
         self._asking: set[Stream] = set()
@@ -56,5 +58,5 @@ class Renewals:
             elif stream.ending is None:  # one that ends may have dropped notifications
                 stream.frame.renewed = True
                 if stream.watcher is not None:
-                    stream.frame.holds_nothing = not self._may_hold(stream.session)
+                    stream.frame.holds_nothing = self._leases is not None and not self._leases.may_hold(stream.session)
                 stream.wake()

@@ -27,10 +27,9 @@ class _Kept(NamedTuple):
 
 
 class DormantSessions:
-    """For one leadership. `clock` returns monotonic seconds, so a wrong time of day ends no session."""
+    """For one leadership. Times are monotonic seconds, so a wrong time of day ends no session."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._kept: dict[int, _Kept] = {}  # by session, oldest first
         self._weight = 0
         self.closing: set[int] = set()  # those whose closing needs more steps
@@ -41,14 +40,12 @@ class DormantSessions:
     def __iter__(self) -> Iterator[int]:
         return iter(self._kept)
 
-    def add(self, record: SessionRecord) -> None:
+    def add(self, record: SessionRecord, now_s: float) -> None:
         self.remove(record.session)
         if record.dormant == CLOSING:
             self.closing.add(record.session)
             return
-        kept = self._kept[record.session] = _Kept(
-            record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, self._clock()
-        )
+        kept = self._kept[record.session] = _Kept(record.identity, record.root, SESSION_WEIGHT + record.dormant - 1, now_s)
         self._weight += kept.weight
 
     def remove(self, number: int) -> None:
@@ -56,10 +53,10 @@ class DormantSessions:
         if (kept := self._kept.pop(number, None)) is not None:
             self._weight -= kept.weight
 
-    def surplus(self) -> int:
+    def surplus(self, now_s: float) -> int:
         """The next session to close; 0 if all may stay."""
         oldest = next(iter(self._kept), 0)
-        if oldest and self._kept[oldest].since_s < self._clock() - KEPT_S:
+        if oldest and self._kept[oldest].since_s < now_s - KEPT_S:
             return oldest
         if self._weight <= WEIGHT_MAX:
             return 0

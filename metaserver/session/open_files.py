@@ -31,7 +31,7 @@ def too_many_open() -> FsError:
 
 
 class OpenFiles:
-    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode. The leader's Orphans set it."""
+    """The table of open inodes. `on_free(ino)` is called when the last session releases an inode; Orphans sets it."""
 
     def __init__(self) -> None:
         self.on_free: Callable[[int], None] = lambda ino: None

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.session.endings import (
     SLOW,
     Ending,
@@ -28,10 +29,10 @@ _NOTIFICATION_BYTES: Final = 24
 
 
 class Outbox:
-    """The sending half of a stream (streams.py). Each frame carries `wall_ns()` and `position()`, if they are given."""
+    """The sending half of a stream (streams.py). Each frame carries the time of day and `position()`, if they are given."""
 
-    def __init__(self, wall_ns: Callable[[], int] | None = None, position: Callable[[], int] | None = None) -> None:
-        self._wall_ns = wall_ns
+    def __init__(self, time: NodeTime | None = None, position: Callable[[], int] | None = None) -> None:
+        self._time = time
         self.position: Final = position
         self.recalls = 0  # that the client has not answered, about
         self.in_flight = 0  # changes and reads without a result yet
@@ -161,8 +162,8 @@ class Outbox:
         frame = self.frame
         if not (frame.responses or frame.renewed or frame.notifications or self._invalidates or frame.HasField("attached")):
             return
-        if self._wall_ns is not None:
-            frame.now_ns = self._wall_ns()
+        if self._time is not None:
+            frame.now_ns = self._time.wall_ns()
         if self.position is not None:
             frame.index = self.position()
         if self.timed:

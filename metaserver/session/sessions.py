@@ -193,14 +193,14 @@ class Sessions:
         self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
         self.ttl_s = ttl_s
         self._owner = owner
-        self.dormant: Final = DormantSessions(clock)
+        self.dormant: Final = DormantSessions()
 
     def load(self, records: Iterable[SessionRecord]) -> None:
         """Load sessions from the state: all at the start of a leadership, or those of a volume that has arrived."""
         now = self._clock()
         for record in records:
             if record.dormant:
-                self.dormant.add(record)
+                self.dormant.add(record, now)
                 continue
             self._live[record.session] = self._unproxied[record.session] = LiveSession(record, now, awaited=True)
             self._by_secret[record.secret] = record.session
@@ -379,7 +379,7 @@ class Sessions:
     def _on_close(self, item: Item, _: Result) -> None:
         assert isinstance(item.op, ops.CloseSession)
         if (record := self._record_of(item.op.session)) is not None and record.dormant:
-            self.dormant.add(record)
+            self.dormant.add(record, self._clock())
         else:
             self.dormant.remove(item.op.session)
         session = self._live.get(item.op.session)
@@ -504,7 +504,7 @@ class Sessions:
                 _log.warning("an expired session cannot be closed yet", session=session.id, reason=str(error))
                 return
         with contextlib.suppress(ReplicationError):
-            while (number := self.dormant.surplus()) and not self._is_waking(number):
+            while (number := self.dormant.surplus(self._clock())) and not self._is_waking(number):
                 await self._writes.call(ops.CloseSession(number, True))
                 if number not in self.dormant.closing:
                     self.dormant.remove(number)  # also if its volume is gone

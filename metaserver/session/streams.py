@@ -15,6 +15,7 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.limits.owners import CERTIFICATE, TokenOwner, reserves
 from keelfs.metaserver.limits.throttle import Throttle
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.replica.read_barrier import ReadBarrier
 from keelfs.metaserver.session.endings import REPLACED, TAKEN_OVER
 from keelfs.metaserver.session.outbox import Outbox
@@ -80,13 +81,13 @@ class Stream(Outbox):
         on_error: Callable[[Stream, Exception], None],
         guard: Guard | None = None,
         barrier: ReadBarrier | None = None,
-        wall_ns: Callable[[], int] | None = None,
+        time: NodeTime | None = None,
         position: Callable[[], int] | None = None,
     ) -> None:
         """`on_error` gets the exceptions of the stream's work. `guard`: None if the grant allows everything in the volume.
         `barrier`: None if the state is always current enough for a read. `position`: for a mirror's
         streams, the index of the changelog's newest record."""
-        super().__init__(wall_ns, position)
+        super().__init__(time, position)
         self.volume: Final = volume
         self.session: Final = session
         self.budget: Final = budget

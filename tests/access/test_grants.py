@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -20,6 +22,8 @@ from keelfs.core.errors import FsError
 from keelfs.metaserver.access import policy as policies
 from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
+from keelfs.metaserver.config import ServerConfig
+from keelfs.metaserver.node_time import NodeTime
 from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.logs import capture_logs
 
@@ -80,7 +84,7 @@ def test_the_first_administrator_stays_revoked_and_the_nodes_remain() -> None:
     store = holding()
     assert list(grant_table.every(store)) == [grant_table.FIRST_ADMIN]
     assert apply(store, ops.RevokeGrant("admin")).count == 1
-    policy = Policy(store, lambda: ["n1"])
+    policy = Policy(store, ServerConfig(Path()), NodeTime(int), lambda: ["n1"])
     assert [name for name in ("admin", "n1", "node:n1", "node:n2", "") if policy.grants(RemoteCaller(name))] == ["node:n1"]
 
 
@@ -93,7 +97,7 @@ def test_a_damaged_record_allows_nothing() -> None:
 def test_the_grant_with_the_longest_path_applies() -> None:
     wide, narrow = Grant("eve", Role.MOUNT, "*", mode=Mode.READ_ONLY), Grant("eve", Role.MOUNT, "vol", b"a")
     store = holding(wide, narrow)
-    policy = Policy(store)
+    policy = Policy(store, ServerConfig(Path()), NodeTime(int))
     assert [policy.mount_grant(RemoteCaller("eve"), "vol", path) for path in (b"", b"ab", b"a", b"/a//b")] == [
         wide,
         wide,
@@ -114,7 +118,7 @@ def test_addresses_of_both_families() -> None:
 
 def test_refusals_are_all_counted_and_logged_at_a_bounded_rate() -> None:
     now_s = 0.0
-    policy = Policy(holding(), clock=lambda: now_s)
+    policy = Policy(holding(), ServerConfig(Path()), Mock(earliest_s=lambda: now_s))
     with capture_logs() as lines:
         for _ in range(1000):
             policy.note_refusal(RemoteCaller("eve"), "unlink", "no")

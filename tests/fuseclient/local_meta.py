@@ -101,7 +101,7 @@ class LocalMeta:
                 SimpleNamespace(is_on=False),
                 time.monotonic,
                 _fail,
-                Policy(self.store),
+                Policy(self.store, ServerConfig(Path()), NodeTime(int)),
                 NodeTime(lambda: machine.last_time(self.store), time.time_ns),
             )
         )

@@ -86,8 +86,8 @@ async def test_a_session_that_stays_dormant_is_closed_in_the_end(both: Scene, mo
 
 def test_an_identity_with_many_dormant_sessions_pushes_out_only_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dormant, "WEIGHT_MAX", 4 * dormant.SESSION_WEIGHT)
-    table = dormant.DormantSessions(lambda: 0.0)
+    table = dormant.DormantSessions()
     for number, (identity, root) in enumerate([("a", 1), ("b", 2), ("b", 3), ("b", 3), ("b", 3)], 1):
-        assert not table.surplus()
-        table.add(SessionRecord(number, 1, Ino(root), b"", "", 0, 0, identity, dormant=1))
-    assert table.surplus() == 3
+        assert not table.surplus(0.0)
+        table.add(SessionRecord(number, 1, Ino(root), b"", "", 0, 0, identity, dormant=1), 0.0)
+    assert table.surplus(0.0) == 3

@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -36,7 +37,7 @@ class Scene:
         self.store, self.leader, self.volume = harness.server.store, harness.server.leader_state, peer.attached.volume_id
         self.now_ns = self.leader.writes.now_ns
         self.call = self.leader.writes.call
-        self.task = schedules.Schedules(self.store, self, self.leader.leases, lambda: self.now_ns)  # type: ignore[arg-type]
+        self.task = schedules.Schedules(self.store, self, self.leader.leases, Mock(wall_ns=lambda: self.now_ns))  # type: ignore[arg-type]
         self.leader.background.schedules = self.task  # type: ignore[misc]  # for the status and the metrics
 
     async def keep(self, hourly: int, ino: int = 0) -> int:
