@@ -52,7 +52,7 @@ from keelfs.metaserver.changelog.block import Point
 from keelfs.metaserver.changelog.log import Changelog
 from keelfs.metaserver.config import ServerConfig, ServerError
 from keelfs.metaserver.groups import mirror_nodes, referrals
-from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.limits.watchdog import WATCHDOG
 from keelfs.metaserver.node_time import NodeTime
@@ -190,7 +190,7 @@ class Server:
         )
 
     @property
-    def leader_state(self) -> LeaderState | None:
+    def leader_state(self) -> ElectedState | None:
         """The sessions, open files, queues and tasks of this node's leadership; None while it does not lead."""
         return self._leadership.leader_state
 

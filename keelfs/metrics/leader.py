@@ -24,6 +24,8 @@ from keelfs.metaserver.admin import backup_admin
 from keelfs.metaserver.background import snapshot_space
 from keelfs.metaserver.background.limit_survey import capacity_ratio
 from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.mirror import site_loss
 from keelfs.metrics import reports
 from keelfs.metrics.metric import Metric, MetricGroup
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from keelfs.core.model import Volume
     from keelfs.core.txn import ReadTxn
     from keelfs.metaserver.groups.catalog import Catalog
-    from keelfs.metaserver.leader.leader_state import LeaderState
+    from keelfs.metaserver.leader.elected_state import ElectedState
     from keelfs.metaserver.resources import ServerResources
     from keelfs.metaserver.server import Server
     from keelfs.protos import admin_pb2, changelog_pb2, report_pb2
@@ -47,7 +49,7 @@ _KINDS: Final = {QUOTA_DIRECTORY: "directory", QUOTA_USER: "user", QUOTA_GROUP: 
 
 @dataclass(frozen=True, slots=True)
 class _Leader:
-    state: LeaderState
+    state: ElectedState
     resources: ServerResources
     members: Sequence[admin_pb2.MemberStatus]
     connected: Counter[str]  # sessions, by the label of their volume
@@ -135,7 +137,7 @@ LEADER: Final[MetricGroup[Server, _Leader]] = MetricGroup(
             "keelfs_mirrors_lapsed",
             "gauge",
             "Mirrors that are so far behind that deleted data is no longer kept for them.",
-            lambda it: len(it.state.mirroring.followed_by.lapsed),
+            lambda it: len(it.state.followed_by.lapsed) if isinstance(it.state, LeaderState) else 0,
         ),
     ),
 )
@@ -169,7 +171,7 @@ async def _volumes(server: Server) -> _Figures | None:
         for name, value in _figures(server, volume).items():
             if name != "capacity" or label != OTHER:  # a sum would leave out the volumes without one
                 figures[name][label].append(value)
-        if backups is not None and volume.is_live:
+        if backups is not None and isinstance(state, LeaderState) and volume.is_live:
             found = _protection(state, volume, backups, mirrors)
             for name, value in found.items():
                 figures[name][label].append(value)
@@ -179,7 +181,7 @@ async def _volumes(server: Server) -> _Figures | None:
             figures[name][label].append(value)
         if (ratio := capacity_ratio(server.store, volume.id)) is not None:
             figures["quota"][label, "volume"].append(ratio)
-        for one in state.background.limit_survey.fullest(volume.id):
+        for one in state.limit_survey.fullest(volume.id):
             figures["quota"][label, _KINDS[one.kind]].append(one.ratio)
     return figures
 
@@ -200,12 +202,12 @@ def _figures(server: Server, volume: Volume) -> dict[str, float]:
 def _backups(server: Server) -> admin_pb2.BackupStatus | None:
     """None at a mirror, whose source makes them."""
     state = server.leader_state
-    return backup_admin.status_of(server.resources, state) if state is not None and state.owns_data() else None
+    return backup_admin.status_of(server.resources, state) if isinstance(state, LeaderState) and state.owns_data() else None
 
 
-def _known_mirrors(state: LeaderState) -> list[changelog_pb2.KnownMirror]:
+def _known_mirrors(state: ElectedState) -> list[changelog_pb2.KnownMirror]:
     try:
-        return list(state.mirroring.followed_by.described())
+        return list(state.followed_by.described()) if isinstance(state, LeaderState) else []
     except CorruptState:
         return []
 
@@ -224,9 +226,9 @@ def _protection(
     return found
 
 
-async def _of_snapshots(txn: ReadTxn, state: LeaderState, volume: int) -> dict[str, float]:
+async def _of_snapshots(txn: ReadTxn, state: ElectedState, volume: int) -> dict[str, float]:
     now_ns = state.writes.now_ns
-    since_ns = min([one.since_ns for one in state.background.schedules.overdue.get(volume, {}).values()], default=now_ns)
+    since_ns = min([one.since_ns for one in state.overdue_schedules.get(volume, {}).values()], default=now_ns)
     found: dict[str, float] = {
         "kept": (await snapshot_space.kept(txn, volume)).bytes,
         "deleting": sum([1 async for _ in paced(Paged(txn).scan(keys.deleted_snapshots(volume)))]),
@@ -347,12 +349,12 @@ class _Mirror(NamedTuple):
 
 def _mirror(server: Server) -> _Mirror | None:
     state, at = server.leader_state, mirror.find(server.store)
-    if state is None or state.mirroring.follower is None or at is None:
+    if not isinstance(state, MirrorState) or at is None:
         return None
-    follower = state.mirroring.follower
+    follower = state.follower
     lag_s = follower.behind_ns(at) / 1e9 + follower.silent_s
     is_whole = at.store is not None and at.store.whole
-    return _Mirror(lag_s, bool(at.halted) or follower.source_report.needs_copy, state.mirroring.copying.status(at), is_whole)
+    return _Mirror(lag_s, bool(at.halted) or follower.source_report.needs_copy, state.copying.status(at), is_whole)
 
 
 MIRROR: Final[MetricGroup[Server, _Mirror]] = MetricGroup(

@@ -30,7 +30,7 @@ from keelfs.metaserver.admin.hints import Seen
 from keelfs.metaserver.background.limit_survey import TOLD_MAX, capacity_ratio, hard_ratio
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
-from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.metaserver.resources import ServerResources
@@ -127,7 +127,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             reply.groups.append(await self._of_group(leader_state))
         return reply
 
-    async def _of_group(self, leader_state: LeaderState) -> pb.GroupActivity:
+    async def _of_group(self, leader_state: ElectedState) -> pb.GroupActivity:
         load, requests, txn = leader_state.activity.load(), await leader_state.activity.requests(), self._txn
         record = catalog.group(txn, self._resources.config.group)
         told = pb.GroupActivity(
@@ -170,14 +170,14 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
         for row in rows:
             row.path = paths.get(row.ino, b"")
 
-    async def _limit_hints(self, leader_state: LeaderState, volume: int, *, shows_names: bool) -> list[pb.Hint]:
+    async def _limit_hints(self, leader_state: ElectedState, volume: int, *, shows_names: bool) -> list[pb.Hint]:
         """About the fullest few volumes, and the fullest few quotas."""
         volumes = [one for one in reads.volumes(self._txn) if volume in (ALL, one.id) and one.is_live]
         capacities, quotas = [], []
         async for one in paced(volumes):
             if (ratio := capacity_ratio(self._txn, one.id) or 0.0) >= NEARLY_FULL:
                 capacities.append((ratio, one.name))
-            fullest = leader_state.background.limit_survey.fullest(one.id)
+            fullest = leader_state.limit_survey.fullest(one.id)
             quotas += [(quota, one.name) for quota in fullest if quota.ratio >= NEARLY_FULL]
         quotas = sorted(quotas, reverse=True)[: hints.NAMED_MAX]
         found = [hints.about_capacity(name, ratio) for ratio, name in sorted(capacities, reverse=True)[: hints.NAMED_MAX]]
@@ -194,7 +194,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
 
     @answering
     async def NearlyFull(self, request: pb.NearlyFullRequest, call: Call) -> pb.NearlyFullReply:
-        surveyed, reply = self._leader_state().background.limit_survey.nearly_full, pb.NearlyFullReply()
+        surveyed, reply = self._leader_state().limit_survey.nearly_full, pb.NearlyFullReply()
         async for volume in paced([one for one in reads.volumes(self._txn) if one.is_live]):
             if len(reply.limits) < TOLD_MAX and (capacity_ratio(self._txn, volume.id) or 0.0) >= NEARLY_FULL:
                 usage, settings = in_use(self._txn, volume.id)
@@ -236,7 +236,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             reply.ranks.add(**{"text" if isinstance(keys[at], str) else "number": keys[at]})
         return reply
 
-    async def _mounts(self, leader_state: LeaderState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
+    async def _mounts(self, leader_state: ElectedState, volume: int, number: int = 0) -> AsyncIterator[Seen]:
         """The sessions of a volume, or of ALL. `number`: only this one."""
         now_s, version, ttl_s = self._resources.clock(), __version__, leader_state.sessions.ttl_s
         sessions = [one for one in leader_state.tables.all_sessions() if volume in (ALL, one.volume) and number in (0, one.id)]
@@ -244,7 +244,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             claim = claims.marked(self._txn, one.root).claim
             yield hints.Seen(one, one.reports.moment, one.reports.recent(now_s), now_s, version, ttl_s, claim)
 
-    def _described(self, leader_state: LeaderState, seen: Seen, *, with_operations: bool) -> pb.Mount:
+    def _described(self, leader_state: ElectedState, seen: Seen, *, with_operations: bool) -> pb.Mount:
         session, recent, volume = seen.session, seen.recent, self._volume_name(seen.session.volume)
         tally, moment = session.reports.recent_tally(seen.now_s), seen.moment._asdict()
         operations = tally.durations_of("operations")

@@ -47,6 +47,7 @@ from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
 from keelfs.metaserver.backup.volume_backups import WAIT_S
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica import log_format, quota_accounts
@@ -121,7 +122,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.name)
         volume = self._find(request.name)
         self._require_destroyable(leader_state, volume, force=request.force)
@@ -152,7 +153,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.name)
         volume = self._find(request.name)
         check_stores(request.settings_json)
@@ -185,7 +186,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def RemoveTree(self, request: admin_pb2.RemoveTreeRequest, call: Call) -> admin_pb2.RemoveTreeReply:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.volume, call)
         trash_admin.remover(request, call)  # a refused call must recall no leases
         volume = self._find(request.volume)
@@ -210,7 +211,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def Restore(self, request: admin_pb2.RestoreRequest, call: Call) -> admin_pb2.RestoreReply:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id):
@@ -253,7 +254,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def SetJunction(self, request: admin_pb2.SetJunctionRequest, call: Call) -> admin_pb2.Junction:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.volume)
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id):
@@ -272,7 +273,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def ReadSnapshots(self, request: admin_pb2.SnapshotsRequest, call: Call) -> admin_pb2.SnapshotsReply:
-        overdue = self._leader_state().background.schedules.overdue
+        overdue = self._leader_state().overdue_schedules
         directory, scope = await self._directory_of(request, call)
         failing = overdue.get(directory.volume, {}).get(directory.ino)
         response = snapshot_admin.read(self._txn, scope, request.request).SerializeToString() if request.request else b""
@@ -324,7 +325,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
 
     @answering
     async def SetQuota(self, request: admin_pb2.SetQuotaRequest, call: Call) -> admin_pb2.Quota:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.whose.volume, call)
         volume, _ = self._account(request.whose, call, changes=True)  # a refused call must recall no leases
         async with leader_state.leasing.suspended(volume.id, tops=call.tops(volume.name)):
@@ -433,7 +434,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         # Completed even if the caller disconnects: memory must follow the state.
         return await asyncio.shield(self._repairs.start(self._repair(self._leader_state(), request, call.identity)))
 
-    async def _repair(self, leader_state: LeaderState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
+    async def _repair(self, leader_state: ElectedState, request: raft_pb2.Repair, by: str) -> admin_pb2.RepairReply:
         op = log_format.decode_repair(request)
         require_sane(op)
         if moves.incomplete(self._txn):

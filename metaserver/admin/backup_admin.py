@@ -47,7 +47,7 @@ class BackupAdmin(AdminPortService):
 
     @answering
     async def SetBackups(self, request: admin_pb2.SetBackupsRequest, call: Call) -> admin_pb2.BackupSettings:
-        leader_state, catalog = self._leader_state(), self._original()
+        leader_state, catalog = self._owner_state(), self._original()
         if not leader_state.owns_data():
             raise AdminError(errno.EROFS, "mirror", "this cluster does not own its data; set up backups at the one that does")
         async with leader_state.setting_backups:
@@ -92,7 +92,7 @@ class BackupAdmin(AdminPortService):
 
     @answering
     async def RunBackup(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.Backup:
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         await self._reported(request.volume)
         if not request.volume:
             if request.whole_log:
@@ -109,20 +109,21 @@ class BackupAdmin(AdminPortService):
             raise AdminError(errno.EINVAL, "invalid", "the call must name a volume by its uuid")
         if request.volume:
             self._find(request.volume)  # refers to the Raft group that has the snapshot
-        await self._leader_state().volume_backups.delete(request.uuid[:64], request.name)
+        await self._owner_state().volume_backups.delete(request.uuid[:64], request.name)
         return admin_pb2.DeleteBackupReply()
 
     @answering
     async def KeptForBackups(self, request: admin_pb2.RunBackupRequest, context: object) -> admin_pb2.KeptForBackupsReply:
         leader_state = self._leader_state()
         await self._current()
-        below = await leader_state.volume_backups.current_kept_below(self._find(request.volume))
+        volume = self._find(request.volume)
+        below = await leader_state.volume_backups.current_kept_below(volume) if isinstance(leader_state, LeaderState) else 0
         return admin_pb2.KeptForBackupsReply(slices_below=below)
 
     @answering
     async def NoteRehearsal(self, request: admin_pb2.NoteRehearsalRequest, call: Call) -> admin_pb2.NoteRehearsalReply:
         texts = (text[: backups.TEXT_MAX] for text in (request.archive, request.error, request.warning))
-        leader_state = self._leader_state()
+        leader_state = self._owner_state()
         require_success(await leader_state.writes.call(ops.NoteRehearsal(*texts), by=call.identity))
         if request.needs_base:
             leader_state.archiver.want_base()
@@ -184,7 +185,7 @@ def of_volume(leader_state: LeaderState, volume: Volume) -> admin_pb2.VolumeBack
 async def add_status(
     told: admin_pb2.StatusReply, resources: ServerResources, leader_state: LeaderState, volumes: Sequence[Volume]
 ) -> None:
-    """Add the backups to a leader's status. A mirror has none, because its source makes them."""
+    """Add the backups to a leader's status. A cluster that a mirror has replaced has none."""
     if leader_state.owns_data():
         told.backup.CopyFrom(status_of(resources, leader_state))
         told.backups.extend([of_volume(leader_state, one) async for one in paced(volumes) if one.is_live])

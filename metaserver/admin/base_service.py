@@ -27,6 +27,7 @@ from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
@@ -79,11 +80,18 @@ class AdminPortService:
         leader = self._leadership.leader
         return leader.admin if leader is not None else ""
 
-    def _leader_state(self) -> LeaderState:
+    def _leader_state(self) -> LeaderState | MirrorState:
         """The leader's state. Raises AdminError on other nodes."""
         leader_state = self._leadership.leader_state
         if leader_state is None:
             raise not_leader(self.leader_admin())
+        return leader_state
+
+    def _owner_state(self) -> LeaderState:
+        """The leader's state, for calls that a mirror leaves to its source. Raises AdminError there, and on other nodes."""
+        if isinstance(leader_state := self._leader_state(), MirrorState):
+            why = f"this is a mirror of {leader_state.source.source}; ask the cluster that owns the data"
+            raise AdminError(errno.EROFS, "mirror", why)
         return leader_state
 
     def _original(self) -> Original:

@@ -114,7 +114,7 @@ class ClusterAdmin(AdminPortService):
     async def RemoveMember(self, request: admin_pb2.MemberRequest, call: Call) -> admin_pb2.MembersReply:
         leader_state, name = self._leader_state(), NODE + request.name
         members = self._require_cluster().membership.members
-        async with leader_state.mirroring.followed_by.granting:
+        async with leader_state.granting:
             if any(one.name == request.name for one in members) and grant_table.of_name(self._txn, name):
                 await leader_state.writes.call(ops.RevokeGrant(name), by=call.identity)  # first: a leader may remove itself
             return await self._change("removed", request.name, lambda now: membership.remove(now, request.name), request.force)

@@ -26,6 +26,7 @@ from keelfs.core.loaded import LoadOrigin
 from keelfs.core.model import Volume
 from keelfs.metaserver import child_process
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format, slices_in_use
 from keelfs.metaserver.resources import ServerResources
@@ -62,7 +63,7 @@ class Dumps:
         self._listing = asyncio.Lock()  # one process at a time
 
     async def dump(
-        self, request: admin_pb2.DumpRequest, leader_state: LeaderState | None
+        self, request: admin_pb2.DumpRequest, leader_state: ElectedState | None
     ) -> AsyncGenerator[admin_pb2.DumpPiece, None]:
         """A dump of the state as it is now or a little later. Raises AdminError, FsError."""
         resources = self._resources
@@ -126,17 +127,17 @@ class Dumps:
             raise AdminError(errno.ETIMEDOUT, "too-slow", message) from error
 
     @contextlib.asynccontextmanager
-    async def _snapshot(self, leader_state: LeaderState | None, volume: Volume, top: int) -> AsyncGenerator[int, None]:
+    async def _snapshot(self, leader_state: ElectedState | None, volume: Volume, top: int) -> AsyncGenerator[int, None]:
         """The number of the snapshot to dump. 0 where none can be created: at a follower or a mirror, in a damaged volume, or
         with a full disk."""
         async with contextlib.AsyncExitStack() as stack:
             one = None
-            if leader_state is not None and leader_state.owns_data():
+            if isinstance(leader_state, LeaderState) and leader_state.owns_data():
                 with contextlib.suppress(FsError, ReplicationError):
                     one = (await stack.enter_async_context(leader_state.background.task_snapshots.of(volume.id, top))).snapshot
             yield 0 if one is None else one.number
 
-    async def begin(self, leader_state: LeaderState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
+    async def begin(self, leader_state: ElectedState, request: admin_pb2.BeginLoadRequest, by: str) -> admin_pb2.LoadProgress:
         """Create a volume that waits for its nodes, or find the one that was begun with the same dump."""
         name = check_volume_name(request.name)
         op = beginning(name, request.header, request.store, adopt=request.adopt)
@@ -145,7 +146,7 @@ class Dumps:
         _log.info("a volume is being loaded", volume=name, batches=begun.count)
         return admin_pb2.LoadProgress(volume_id=begun.first, batches=begun.count, settings_json=volume.settings_json)
 
-    async def load(self, leader_state: LeaderState, request: admin_pb2.LoadNodesRequest) -> admin_pb2.LoadProgress:
+    async def load(self, leader_state: ElectedState, request: admin_pb2.LoadNodesRequest) -> admin_pb2.LoadProgress:
         """Load one batch."""
         try:
             decoding.check(dump_pb2.Batch, request.nodes, BATCH_FIELDS_MAX)
@@ -159,7 +160,7 @@ class Dumps:
         done = _require(await leader_state.writes.call(op), f"batch {request.batch}")
         return admin_pb2.LoadProgress(volume_id=request.volume_id, batches=done.count)
 
-    async def finish(self, leader_state: LeaderState, request: admin_pb2.FinishLoadRequest) -> str:
+    async def finish(self, leader_state: ElectedState, request: admin_pb2.FinishLoadRequest) -> str:
         """Complete the load, after which the volume can be used. Returns its name."""
         _require(await leader_state.writes.call(ops.FinishLoad(request.volume_id, request.batches, request.nodes)), "the load")
         name = reads.volume(self._txn, request.volume_id).name

@@ -13,7 +13,7 @@ from keelfs.core.model import CHUNK_BYTES, ORIGIN_SHIFT, ZEROS, Extent, Inode, V
 from keelfs.core.tree import inode_paths
 from keelfs.core.txn import ReadTxn
 from keelfs.metaserver.admin.tenant import GrantScope
-from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.settings import block_bytes, has_sources
 from keelfs.protocol import wire
 from keelfs.protos import admin_pb2
@@ -26,7 +26,7 @@ PATHS_BYTES_MAX: Final = 1 << 20
 
 
 async def described(
-    txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: GrantScope | None
+    txn: ReadTxn, inode: Inode, leader_state: ElectedState | None, scope: GrantScope | None
 ) -> admin_pb2.InodeInfoReply:
     """With `scope`, only what that mount grant may see."""
     reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=reads.listxattr(txn, inode.ino))

@@ -16,7 +16,9 @@ from keelfs.metaserver.admin.base_service import AdminPortService, answering
 from keelfs.metaserver.admin.call import Call
 from keelfs.metaserver.changelog.block import Damaged
 from keelfs.metaserver.errors import AdminError
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.mirror import new_source, node_grants, promotion
 from keelfs.metaserver.mirror.follower import Follower
 from keelfs.metaserver.mirror.mirror_store import require_data
@@ -48,10 +50,10 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Status(self, request: changelog_pb2.MirrorStatusRequest, context: object) -> changelog_pb2.MirrorStatusReply:
-        leader_state = self._leader_state()
-        follower, at = leader_state.mirroring.follower, mirror.find(self._txn)
-        if follower is None or at is None:
+        leader_state, at = self._leader_state(), mirror.find(self._txn)
+        if not isinstance(leader_state, MirrorState) or at is None:
             return self._status_of_owner(leader_state)
+        follower = leader_state.follower
         reported = follower.source_report
         return changelog_pb2.MirrorStatusReply(
             mirrors=True,
@@ -64,26 +66,26 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             trouble=at.halted or reported.trouble,
             halted=bool(at.halted),
             needs_copy=bool(at.halted) or reported.needs_copy,
-            lapsed=leader_state.mirroring.reports is not None and leader_state.mirroring.reports.lapsed,
+            lapsed=leader_state.reports.lapsed,
             epoch=succession.epoch(self._txn),
             through=at.through,
             site=at.site or self._resources.cluster_id(),
             volumes=self._names(at),
-            only=await leader_state.mirroring.copying.names(at),
-            **leader_state.mirroring.copying.status(at),
+            only=await leader_state.copying.names(at),
+            **leader_state.copying.status(at),
         )
 
     def _names(self, at: mirror.Mirror) -> list[str]:
         """The names of this mirror's volumes, if it does not have all."""
         return [volume.name for volume in reads.volumes(self._txn) if volume.id in at.volumes]
 
-    def _status_of_owner(self, leader_state: LeaderState) -> changelog_pb2.MirrorStatusReply:
+    def _status_of_owner(self, leader_state: ElectedState) -> changelog_pb2.MirrorStatusReply:
         """The status of a cluster that is no mirror: which cluster it has replaced, and which one has replaced it."""
         reply = changelog_pb2.MirrorStatusReply(epoch=succession.epoch(self._txn))
         before, after = succession.predecessor(self._txn), succession.fence(self._txn)
-        if before is not None and leader_state.mirroring.predecessor is not None:
-            reply.replaces, reply.fenced = before.source, leader_state.mirroring.predecessor.fenced
-            reply.trouble = leader_state.mirroring.predecessor.trouble
+        if before is not None and isinstance(leader_state, LeaderState) and leader_state.predecessor is not None:
+            reply.replaces, reply.fenced = before.source, leader_state.predecessor.fenced
+            reply.trouble = leader_state.predecessor.trouble
         if after is not None:
             reply.replaced_by, reply.replaced_by_cluster = after.source, after.cluster
             # A cluster that took its data back from this one has nothing that this one wrote.
@@ -94,8 +96,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
     @answering
     async def Promote(self, request: changelog_pb2.PromoteRequest, call: Call) -> changelog_pb2.PromoteReply:
         leader_state, at = self._leader_state(), mirror.find(self._txn)
-        follower = leader_state.mirroring.follower
-        if at is None or follower is None:
+        if at is None or not isinstance(leader_state, MirrorState):
             if leader_state.owns_data() and mirror.backups_belong_in(self._txn) and (turn := succession.predecessor(self._txn)):
                 return changelog_pb2.PromoteReply(index=turn.index, epoch=turn.epoch)  # the command has more to do
             return await self._take_back(leader_state, force=request.force)
@@ -107,6 +108,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             raise AdminError(errno.EIO, "halted", f"{at.halted}; use --force to promote with the data that is here")
         if not request.force:
             require_data(at, nearly=True)
+        follower = leader_state.follower
         complete = self._is_last_word(follower)
         if not complete and not request.force:
             await self._require_close(follower)
@@ -128,7 +130,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             self._leadership.renew()
         return changelog_pb2.PromoteReply(index=at.index, epoch=result.first, complete=complete)
 
-    async def _take_back(self, leader_state: LeaderState, *, force: bool) -> changelog_pb2.PromoteReply:
+    async def _take_back(self, leader_state: ElectedState, *, force: bool) -> changelog_pb2.PromoteReply:
         """Let a fenced source own its data again, because its successor was never promoted or is gone. Raises AdminError."""
         fence = succession.fence(self._txn)
         if fence is None:
@@ -149,8 +151,8 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Follow(self, request: changelog_pb2.FollowOwnerRequest, context: object) -> changelog_pb2.FollowOwnerReply:
-        follower, at = self._leader_state().mirroring.follower, mirror.find(self._txn)
-        if follower is None or at is None:
+        leader_state, at = self._leader_state(), mirror.find(self._txn)
+        if not isinstance(leader_state, MirrorState) or at is None:
             raise AdminError(errno.EINVAL, "no-mirror", "this cluster is not a mirror")
         if at.cluster == request.cluster:
             return changelog_pb2.FollowOwnerReply(index=at.index)  # it follows that cluster already
@@ -159,7 +161,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             if not request.cluster and await new_source.is_at(self._resources, at.cluster, request.source):
                 await new_source.relocate(self._resources, at.cluster, request.source)
                 return changelog_pb2.FollowOwnerReply(index=at.index)
-            index = await new_source.turn(self._resources, follower.proposing, request.source)
+            index = await new_source.turn(self._resources, leader_state.follower.proposing, request.source)
         except CallFailed as error:
             raise AdminError(
                 errno.EAGAIN, "unreachable", f"the cluster at {request.source} cannot be asked: {error}"
@@ -248,29 +250,30 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         for one in request.only:  # the source would refuse reports with other names
             check_volume_name(one.partition("/")[0])
         leader_state = self._leader_state()
-        await leader_state.mirroring.copying.set_store(request.url, tuple(request.only))
+        await leader_state.copying.set_store(request.url, tuple(request.only))
         leader_state.tables.streams.end_all(MOVED)
         return changelog_pb2.SetStoreReply()
 
     @answering
     async def Arrived(self, request: changelog_pb2.ArrivedRequest, context: object) -> changelog_pb2.ArrivedReply:
-        return self._leader_state().mirroring.copying.arrived(request.after)
+        return self._leader_state().copying.arrived(request.after)
 
     @answering
     async def Copied(self, request: changelog_pb2.CopyReport, context: object) -> changelog_pb2.CopyReportReply:
-        await self._leader_state().mirroring.copying.report(request)
+        await self._leader_state().copying.report(request)
         return changelog_pb2.CopyReportReply()
 
     # --- for the operator of a source ---
 
     @answering
     async def List(self, request: changelog_pb2.ListMirrorsRequest, context: object) -> changelog_pb2.ListMirrorsReply:
-        known = () if mirror.find(self._txn) is not None else self._leader_state().mirroring.followed_by.described()
+        leader_state = None if mirror.find(self._txn) is not None else self._leader_state()
+        known = leader_state.followed_by.described() if isinstance(leader_state, LeaderState) else ()
         return changelog_pb2.ListMirrorsReply(mirrors=known)
 
     @answering
     async def Forget(self, request: changelog_pb2.ForgetMirrorRequest, context: object) -> changelog_pb2.ForgetMirrorReply:
-        mirrors = self._leader_state().mirroring.followed_by
+        mirrors = self._owner_state().followed_by
         found = [one.cluster for one in mirrors.progress() if request.cluster and one.cluster.startswith(request.cluster)]
         if len(found) != 1:
             text = f"{len(found) or 'no'} known mirrors have an id that begins with {request.cluster[:64]!r}"
@@ -286,11 +289,11 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         leader_state = self._leader_state()
         if not request.node or call.grants[0].mode is not Mode.READ_WRITE:
             request.node = call.identity
-        if leader_state.mirroring.reports is not None:
-            return await leader_state.mirroring.reports.pass_on(request)
+        if isinstance(leader_state, MirrorState):
+            return await leader_state.reports.pass_on(request)
         node_grants.require_may_report(self._resources, request.cluster, request.node)
         held = positions.holdings_in(request)
-        counts = await leader_state.mirroring.followed_by.report(
+        counts = await leader_state.followed_by.report(
             request.cluster,
             request.source,
             request.index,
@@ -299,7 +302,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
             node=request.node,
             held=held,
         )
-        async with leader_state.mirroring.followed_by.granting:
+        async with leader_state.granting:
             await node_grants.add_own(self._resources, leader_state.writes)
         return changelog_pb2.ReportReply(
             lapsed=not counts, cluster=self._resources.cluster_id(), source=self._resources.admins()
@@ -317,7 +320,7 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
 
     @answering
     async def Replace(self, request: changelog_pb2.ReplaceRequest, context: object) -> changelog_pb2.ReplaceReply:
-        leader_state = self._leader_state()
+        self._leader_state()
         if request.cluster != self._resources.cluster_id():
             text = f"this is cluster {self._resources.cluster_id()}, not {request.cluster[:64]}"
             raise AdminError(errno.EINVAL, "other-cluster", text)
@@ -326,5 +329,5 @@ class MirrorService(AdminPortService, changelog_pb2_grpc.MirrorServicer):
         if request.owner.cluster == request.cluster:
             raise AdminError(errno.EINVAL, "refused", "a cluster does not replace itself")
         # Afterwards this cluster would refuse the changes that leaseholders have not sent yet.
-        async with leader_state.leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
+        async with self._owner_state().leasing.suspended(*[volume.id for volume in reads.volumes(self._txn)]):
             return changelog_pb2.ReplaceReply(index=(await promotion.fence(self._resources, request.owner)).first)

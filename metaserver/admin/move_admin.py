@@ -19,6 +19,7 @@ from keelfs.metaserver.admin.group_admin import GroupAdmin
 from keelfs.metaserver.background import space
 from keelfs.metaserver.errors import AdminError, require_success
 from keelfs.metaserver.groups.departure import Unanswered
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.settings import check_volume_name
@@ -41,13 +42,13 @@ class MoveAdmin(GroupAdmin):
         await self._current()
         volume = self._find(request.volume, frozen=True)
         if request.abort:
-            await self._abort(leader_state, volume, call.identity, force=request.force)
+            await self._abort(self._owner_state(), volume, call.identity, force=request.force)
         elif request.group:
-            await self._begin(leader_state, volume, request.group, call.identity, replace_copy=request.replace_copy)
-        move, departure = moves.find(self._txn, volume.id), leader_state.moving.departures.get(volume.id)
+            await self._begin(self._owner_state(), volume, request.group, call.identity, replace_copy=request.replace_copy)
+        move = moves.find(self._txn, volume.id)
         reply = admin_pb2.MoveStatus(group=self._resources.config.group, phase=move.phase.word, aborted=move.why)
         reply.other_group = move.group if move.is_under_way else 0
-        if departure is not None:
+        if isinstance(leader_state, LeaderState) and (departure := leader_state.moving.departures.get(volume.id)) is not None:
             reply.keys_sent, reply.trouble = departure.sent, departure.trouble
         return reply
 
@@ -120,7 +121,7 @@ class MoveAdmin(GroupAdmin):
         free, kept = space.free_bytes(config.data_dir), _RESERVES * config.reserve_bytes
         return f"its disk has {free >> 20} MiB free, and a move must leave {kept >> 20} MiB" if free < kept else ""
 
-    async def _receive(self, leader_state: LeaderState, op: ops.ReceiveVolume, by: str) -> ops.Result:
+    async def _receive(self, leader_state: ElectedState, op: ops.ReceiveVolume, by: str) -> ops.Result:
         if op.step in (Receive.BEGIN, Receive.KEYS) and (short := leader_state.writes.space_short or self._disk_short()):
             return ops.Result(errno.ENOSPC, f"{short}; free space there, or choose another group")
         if op.step != Receive.ACTIVATE and self._resources.pressure.overloaded:
@@ -131,7 +132,8 @@ class MoveAdmin(GroupAdmin):
         result = await leader_state.writes.call(op, by=by)
         # After this answer the source removes its keys, and so do its mirrors.
         if op.step == Receive.ACTIVATE and not result.errno:
-            since, mirrors = moves.find(self._txn, op.volume).since, leader_state.mirroring.followed_by.progress()
+            assert isinstance(leader_state, LeaderState), "a mirror refuses every step"
+            since, mirrors = moves.find(self._txn, op.volume).since, leader_state.followed_by.progress()
             if any(one.index < since and not one.lapsed for one in mirrors):
                 return ops.Result(errno.EAGAIN, "a mirror of the target lacks the volume; see `keelfs mirror list`")
             if not leader_state.archiver.has(since):

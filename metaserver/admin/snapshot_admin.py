@@ -26,7 +26,7 @@ from keelfs.metaserver.access.guard import Guard
 from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import require_success
-from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving import snapshot_changes, snapshot_list
 from keelfs.protocol import wire
@@ -58,7 +58,7 @@ def read(txn: ReadTxn, scope: GrantScope | None, encoded: bytes) -> pb.Response:
 
 
 async def change(
-    txn: ReadTxn, leader_state: LeaderState, directory: Inode, scope: GrantScope | None, encoded: bytes, by: str
+    txn: ReadTxn, leader_state: ElectedState, directory: Inode, scope: GrantScope | None, encoded: bytes, by: str
 ) -> pb.Response:
     """Create or delete a snapshot of this directory: as root, or as its owner if a grant excludes root. Raises FsError."""
     request, kind = _decoded(encoded, ("create_snapshot", "delete_snapshot"))

@@ -23,6 +23,7 @@ from keelfs.metaserver.activity.usage import usage_of
 from keelfs.metaserver.admin import backup_admin
 from keelfs.metaserver.data.store_watch import lost_text
 from keelfs.metaserver.groups import referrals
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.lease.table import LeaseTable
@@ -102,13 +103,13 @@ def orphan_count(txn: ReadTxn) -> int:
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
-def _mirrors(resources: ServerResources, leader_state: LeaderState | None) -> list[changelog_pb2.KnownMirror]:
+def _mirrors(resources: ServerResources, leader_state: ElectedState | None) -> list[changelog_pb2.KnownMirror]:
     """None at a mirror, whose positions are its source's, and none if a position is damaged."""
     try:
         if mirror.find(resources.store) is not None:
             return []
-        if leader_state is not None:
-            return list(leader_state.mirroring.followed_by.described())
+        if isinstance(leader_state, LeaderState):
+            return list(leader_state.followed_by.described())
         return list(known_mirrors.described_from_state(resources.store, resources.last_record()))
     except CorruptState:
         return []
@@ -145,7 +146,11 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         wal_bytes=log.log_bytes,
         store_bytes=store.stat().used_bytes,
         uptime_ms=int((resources.clock() - (leadership.opened_s or 0.0)) * 1000),
-        orphans=leader_state.background.orphans.count if leader_state is not None else 0 if brief else orphan_count(store),
+        orphans=leader_state.background.orphans.count
+        if isinstance(leader_state, LeaderState)
+        else 0
+        if brief
+        else orphan_count(store),
         slices_pending_deletion=pending,
         read_only=reason is not None,
         read_only_reason=reason or "",
@@ -160,29 +165,39 @@ async def reply(resources: ServerResources, leadership: Leadership, *, brief: bo
         mirrors=_mirrors(resources, leader_state),
     )
     await _add_volumes(told, store, volumes, brief=brief)
-    if leader_state is not None:
+    if isinstance(leader_state, LeaderState):
         await backup_admin.add_status(told, resources, leader_state, volumes)
-        told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
-        for volume in volumes:
-            if overdue := leader_state.background.schedules.overdue.get(volume.id):
-                ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
-                told.schedules_overdue.append(
-                    f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}"
-                )
-        told.mirrors_lapsed.extend(leader_state.mirroring.followed_by.lapsed)
-        told.soft_exceeded.extend(leader_state.background.limit_survey.exceeded())
-        for quota in told.soft_exceeded:
-            quota.since_ns = resources.time.shown_ns(quota.since_ns)
-        _add_leases(told, leader_state.leases)
-        for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
-            told.set_aside.add(client=client, path=path, place=place)
-        told.inodes_shared = leader_state.tables.interest.watches
-        listed = leader_state.tables.all_sessions()
-        if brief:
-            listed = await _count_by_ca(told, listed)
-        async for one in sessions(store, leader_state, listed):
-            told.sessions.append(one)
+        told.mirrors_lapsed.extend(leader_state.followed_by.lapsed)
+    if leader_state is not None:
+        await _add_leader(told, resources, leader_state, volumes, brief=brief)
     return told
+
+
+async def _add_leader(
+    told: admin_pb2.StatusReply,
+    resources: ServerResources,
+    leader_state: ElectedState,
+    volumes: Sequence[Volume],
+    *,
+    brief: bool,
+) -> None:
+    told.stores_lost.extend(leader_state.stores.unconfirmed_reports())
+    for volume in volumes:
+        if overdue := leader_state.overdue_schedules.get(volume.id):
+            ino, first = min(overdue.items(), key=lambda pair: pair[1].since_ns)
+            told.schedules_overdue.append(f"{len(overdue)} in volume {volume.name}, such as that of inode {ino}: {first.why}")
+    told.soft_exceeded.extend(leader_state.limit_survey.exceeded())
+    for quota in told.soft_exceeded:
+        quota.since_ns = resources.time.shown_ns(quota.since_ns)
+    _add_leases(told, leader_state.leases)
+    for client, path, place in () if brief else dict.fromkeys(leader_state.activity.set_aside):
+        told.set_aside.add(client=client, path=path, place=place)
+    told.inodes_shared = leader_state.tables.interest.watches
+    listed = leader_state.tables.all_sessions()
+    if brief:
+        listed = await _count_by_ca(told, listed)
+    async for one in sessions(resources.store, leader_state, listed):
+        told.sessions.append(one)
 
 
 async def _add_volumes(told: admin_pb2.StatusReply, txn: ReadTxn, volumes: Sequence[Volume], *, brief: bool) -> None:
@@ -221,7 +236,7 @@ def _add_leases(told: admin_pb2.StatusReply, leases: LeaseTable) -> None:
 
 
 async def sessions(
-    txn: ReadTxn, leader_state: LeaderState, wanted: Sequence[LiveSession]
+    txn: ReadTxn, leader_state: ElectedState, wanted: Sequence[LiveSession]
 ) -> AsyncIterator[admin_pb2.SessionStatus]:
     """The status of these sessions."""
     names = {volume.id: volume.name for volume in reads.volumes(txn)} if wanted else {}

@@ -105,13 +105,12 @@ class Timeline:
 
 class Archiver:
     """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. Indexes are those of the log. `owns_data`: false at a mirror, and at a cluster that a mirror has replaced."""
+    has failed. Indexes are those of the log."""
 
-    def __init__(self, resources: ServerResources, owns_data: Callable[[], bool]) -> None:
+    def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._txn = resources.store
         self._clock = resources.clock
-        self.owns_data: Final = owns_data
         self._news = News()
         self._settings = BackupSettings()  # those of `timeline`
         self._needed = resources.last_record()  # the newest record that a restore needs
@@ -131,6 +130,10 @@ class Archiver:
     @property
     def error(self) -> str:
         return self._log_error or self._base_error
+
+    def owns_data(self) -> bool:
+        """False once a mirror has replaced this cluster."""
+        return succession.fence(self._txn) is None
 
     @property
     def is_on(self) -> bool:
@@ -191,7 +194,7 @@ class Archiver:
         self._news.tell()
         await self._news.until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
         if not self.owns_data():
-            raise FsError(errno.EROFS, "this cluster is a mirror, or was replaced by one; ask the cluster that owns the data")
+            raise FsError(errno.EROFS, "this cluster was replaced by a mirror; ask the cluster that owns the data")
         if not self.is_on:
             raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}")
         if self._archived < wanted or self.timeline is None:

@@ -14,7 +14,6 @@ from keelfs.core.entry import Reap
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
-from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
@@ -68,16 +67,9 @@ class BackgroundWork:
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
-        self.limit_survey: Final = LimitSurvey(store, resources.time, tables.reservations)
         self.schedules: Final = Schedules(store, writes, leases, resources.time)
 
-    def start(self, tasks: LeaderTasks) -> None:
-        """Start the tasks that only read the state."""
-        tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
-        tasks.start("limit survey", self.limit_survey.run)
-
-    def start_writers(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
-        """Start the tasks that change the state. A mirror leaves these to its source."""
+    def start(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         store, writes = self._resources.store, self._writes
         if (buckets := self._resources.config.buckets) is not None and self._leader.owns_data():
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
@@ -89,6 +81,7 @@ class BackgroundWork:
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)
+        tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
 
     def begin_grace(self, volume: int) -> None:
         """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
@@ -122,7 +115,7 @@ class BackgroundWork:
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
+        store was adopted. A fenced source deletes nothing, because its successor owns the objects.
         The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
         if not self._leader.owns_data():
             return iter(())

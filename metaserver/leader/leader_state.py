@@ -1,132 +1,77 @@
-"""Everything that exists only while this node leads. Besides the components of serving_state.py, these are:
+"""Everything that exists only while this node leads a cluster that is no mirror. Besides the components of elected_state.py:
 
-    writes       the queue of operations in front of the log              replica/writes.py
-    leases       which session holds which directory, and the recalls     lease/table.py
     leasing      where leases may be granted                              leasing.py
-    mirroring    the source, the mirrors, and promotion                   mirroring.py
+    followed_by  the mirrors, and how far they have come                  mirror/known_mirrors.py
     archiver     the copy of the state in the store of the backups        backup/archiver.py
     background   orphans, the trash, clones, deletes                      background_work.py
-
-The leader of a mirror has them too, for the admin services. Its mounts get no leases, and their role is a Forwarder.
+    moving       the volumes that leave this Raft group or arrive         moving.py
 
 The leader keeps all of it in memory and builds it from the state when it is elected. As after a restart, clients have a full
 time-to-live to reconnect and report their open files; no orphans are reaped before that.
-
-A leadership begins and ends within one step of the event loop. Code that still refers to an ended leadership sees its old
-tables and cannot propose anything. A single node has one leadership, from startup to shutdown.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from keelfs.base.log import get_logger
 from keelfs.core import reads
-from keelfs.core.cluster import mirror, succession
-from keelfs.core.cluster.catalog import FIRST
+from keelfs.core.cluster import succession
 from keelfs.core.entry import Item
-from keelfs.metaserver.background import snapshot_space, space
+from keelfs.metaserver.background import snapshot_space
+from keelfs.metaserver.background.schedules import Overdue
 from keelfs.metaserver.backup.archiver import Archiver
 from keelfs.metaserver.backup.rehearsals import Rehearsals
 from keelfs.metaserver.backup.volume_backups import VolumeBackups
-from keelfs.metaserver.data.store_watch import StoreWatch
-from keelfs.metaserver.groups.catalog import Catalog
-from keelfs.metaserver.groups.copy import CatalogCopy
-from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.background_work import BackgroundWork
+from keelfs.metaserver.leader.elected_state import ElectedState
 from keelfs.metaserver.leader.leader_role import LeaderAuthority, LeaderRole
-from keelfs.metaserver.leader.leader_tables import LeaderTables
 from keelfs.metaserver.leader.leasing import Leasing
-from keelfs.metaserver.leader.mirroring import Mirroring
 from keelfs.metaserver.leader.moving import Moving
-from keelfs.metaserver.leader.serving_state import ServingState
-from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
+from keelfs.metaserver.mirror.known_mirrors import Mirrors
+from keelfs.metaserver.mirror.promotion import Predecessor, Siblings
 from keelfs.metaserver.proxy.downlink import Downlinks
 from keelfs.metaserver.replica.observers import Observers
-from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.changes import LoggedChanges
-from keelfs.metaserver.serving.leader_activity import LeaderActivity
 from keelfs.metaserver.serving.requests import Requests
-from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import Ending
 from keelfs.metaserver.session.sessions import LiveSession, Sessions
-from keelfs.protos.meta_pb2 import End
 from keelfs.raft.errors import ReplicationError
 
 _ENTRIES_IN_PROGRESS: Final = 4
-MEMBERS_INTERVAL_S: Final = 1.0
-
-_log = get_logger(__name__)
+_MIRRORS_INTERVAL_S: Final = 1.0
 
 
-def _why_read_only(source: mirror.Mirror) -> str:
-    only = "this mount is read-only, because it has no session there (--consistency local, or no connection)"
-    return f"this is a mirror of {source.source}; {only}"
+class LeaderState(ElectedState, WriteConditions):
+    """`downlinks`: None on a single node. `predecessor`: the cluster that this one has replaced, if it is a promoted mirror."""
 
-
-class LeaderState(ServingState, WriteConditions):
-    """`downlinks`: None on a single node, and at a mirror."""
-
-    tables: LeaderTables
+    is_mirror = False
 
     def __init__(self, resources: ServerResources) -> None:
-        config, store, stores = resources.config, resources.store, StoreWatch(resources)
-        source = mirror.find(store)
-        self.is_mirror = source is not None
-        if source is None:
-            self.writes = self._make_writes(resources)
-            record_of, ttl_s = partial(reads.session, store), config.session_ttl_s
-            sessions = Sessions(self.writes, record_of, resources.clock, self, ttl_s=ttl_s, sessions_max=config.sessions_max)
-        else:
-            self.writes = MirrorWrites(resources, _why_read_only(source))
-            sessions = self._local_sessions(resources)
-        tables, writes = LeaderTables(resources, sessions), self.writes
-        super().__init__(resources, tables, stores)
-        self.leases: Final = tables.leases
-        self.leasing: Final = Leasing(resources, tables, writes, stores, self.owns_data)
-        self.mirroring: Final = Mirroring(resources, source, writes, sessions)
-        self.archiver: Final = Archiver(resources, self.owns_data)
+        config, store, writes = resources.config, resources.store, self._make_writes(resources)
+        record_of, ttl_s = partial(reads.session, store), config.session_ttl_s
+        sessions = Sessions(writes, record_of, resources.clock, self, ttl_s=ttl_s, sessions_max=config.sessions_max)
+        super().__init__(resources, writes, sessions)
+        tables, turn = self.tables, succession.predecessor(store)
+        self.leasing: Final = Leasing(resources, tables, writes, self.stores)
+        self.followed_by: Final = Mirrors(resources, writes)
+        self.predecessor: Final = (
+            Predecessor(resources, turn) if turn is not None and turn.own == resources.cluster_id() else None
+        )
+        self.archiver: Final = Archiver(resources)
         self.volume_backups: Final = VolumeBackups(resources, self.archiver, writes, self.leases)
-        self.background = BackgroundWork(resources, tables, writes, stores, self.volume_backups, self)
-        self.activity: Final = LeaderActivity(resources)
-        self.barrier: Final = (
-            Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
-            if resources.cluster is not None
-            else None
-        )
-        if source is not None and (forwarding := self.mirroring.forwarded_sessions) is not None:
-            role = self._forwarder(forwarding, self.leasing.admission, self.barrier, _why_read_only(source))
-        else:
-            role = self._leader_role()
-        self.stream_handler = SessionStreams(
-            resources, tables, self.supervision, role, self.activity if self.activity.is_on else None
-        )
+        self.background = BackgroundWork(resources, tables, writes, self.stores, self.volume_backups, self)
+        self._serve_as(self._leader_role())
         self.downlinks: Final = (
-            Downlinks(
-                resources,
-                self.stream_handler,
-                self.sessions,
-                self.leases,
-                tables.interest,
-                tables.acknowledgements,
-                tables.open_files,
-                self.barrier,
-            )
-            if self.barrier is not None and not self.is_mirror
-            else None
+            Downlinks(resources, self.stream_handler, tables, self.leases, self.barrier) if self.barrier is not None else None
         )
-        self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
         self.moving: Final = Moving(resources, self, self._tasks, self.catalog)
         self.rehearsals: Final = Rehearsals(resources, self.archiver)
-        self._space = space.SpaceWatch(resources)
         self.setting_backups: Final = asyncio.Lock()
-
-    def cpu_share(self) -> float:
-        return self.activity.cpu_share()
 
     async def wait_for_proxies(self) -> None:
         if self.downlinks is not None:
@@ -152,12 +97,15 @@ class LeaderState(ServingState, WriteConditions):
         return LeaderRole(tables, self.writes, admission, self.barrier, requests)
 
     def owns_data(self) -> bool:
-        """Whether this cluster may change files and delete objects."""
-        return not self.is_mirror and succession.fence(self._resources.store) is None
+        return succession.fence(self._resources.store) is None
+
+    @property
+    def overdue_schedules(self) -> Mapping[int, Mapping[int, Overdue]]:
+        return self.background.schedules.overdue
 
     def copied_ns(self) -> int | None:
         """The steady time up to which the mirrors and the backups have all entries; None if none of them lacks any."""
-        limits = (self.mirroring.followed_by.needed_ns(), self.archiver.needed_ns())
+        limits = (self.followed_by.needed_ns(), self.archiver.needed_ns())
         return min([one for one in limits if one is not None], default=None)
 
     def _make_writes(self, resources: ServerResources) -> Writes:
@@ -175,10 +123,7 @@ class LeaderState(ServingState, WriteConditions):
 
     @property
     def observers(self) -> Observers:
-        """The tables that follow the applied operations, in calling order."""
-        each_entry = [self.mirroring.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe]
-        if self.mirroring.forwarded_sessions is not None:
-            each_entry += [self.mirroring.forwarded_sessions.observe, self.mirroring.copying.observe]
+        each_entry = [self.followed_by.observe, self.archiver.observe, self.leasing.lessor.observe]
         if self.activity.is_on:
             each_entry.append(self.activity.directories.observe)
         return Observers(
@@ -207,75 +152,40 @@ class LeaderState(ServingState, WriteConditions):
 
     def begin(self) -> None:
         """Load the tables from the state and start the tasks."""
-        resources, tasks = self._resources, self._tasks
-        if self.is_mirror:  # only the source ends its sessions, orphans and clones
-            self.sessions.load(())
-        else:
-            self.background.orphans.load(reads.orphans(resources.store))
-            sessions = list(reads.sessions(resources.store))
-            self.sessions.load(sessions)
-            self.leases.load([one for one in sessions if not one.dormant])
-            self.stores.load()
-            self.background.start_writers(tasks, self._objects)
-            tasks.start("catalog", self.catalog.run)
-            self.moving.start()
-            tasks.start("backup of the log", self.archiver.run)
-            tasks.start("bases of backups", self.archiver.renew_bases)
-            tasks.start("earlier backups", self.volume_backups.run)
-            tasks.start("rehearsals", self.rehearsals.run)
-        self.mirroring.start(tasks)
-        self.background.start(tasks)
-        super().begin()
+        store, tasks = self._resources.store, self._tasks
+        self.background.orphans.load(reads.orphans(store))
+        sessions = list(reads.sessions(store))
+        self.sessions.load(sessions)
+        self.leases.load([one for one in sessions if not one.dormant])
+        self.stores.load()
+        self.background.start(tasks, self._objects)
+        tasks.start("catalog", self.catalog.run)
+        self.moving.start()
+        tasks.start("backup of the log", self.archiver.run)
+        tasks.start("bases of backups", self.archiver.renew_bases)
+        tasks.start("earlier backups", self.volume_backups.run)
+        tasks.start("rehearsals", self.rehearsals.run)
+        tasks.every(_MIRRORS_INTERVAL_S, "mirrors", self.followed_by.look)
+        if self.predecessor is not None:
+            tasks.start("predecessor", self.predecessor.run)
+            tasks.start("other mirrors", Siblings(self._resources).run)
         self.leasing.start(tasks)
-        tasks.start("activity", self.activity.run)
-        tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
-        if resources.cluster is not None:
-            tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
-        tasks.every(space.INTERVAL_S, "space", self._look_at_space)
-        self._look_at_space()
-        tasks.start(
-            "reserve", partial(snapshot_space.protect_reserve, resources.store, self.writes, self._space.available_bytes)
-        )
-
-    def _look_at_space(self) -> None:
-        if self._space.look():
-            self.space_short(self._space.reason)
-
-    def announce_members(self) -> None:
-        self.tables.streams.announce_members(self._resources.addresses(), len(self.sessions))
-
-    def _give_up_stalled(self) -> None:
-        """Fail waiting operations when an entry has had no result for too long."""
-        limit_s = self._resources.config.wait_max_s
-        if self.writes.stalled_s < limit_s:
-            return
-        reason = f"the cluster has not accepted an entry for {limit_s:g} s"
-        _log.warning("closing all streams, because the log accepts no entries", waiting=self.writes.queued, seconds=limit_s)
-        self.tables.streams.end_all(Ending(End.UNAVAILABLE, "no-quorum", reason))
-        self.writes.give_up(NoQuorum(reason))
+        super().begin()
+        tasks.start("reserve", partial(snapshot_space.protect_reserve, store, self.writes, self._space.available_bytes))
 
     def step_down(self, ending: Ending, error: ReplicationError) -> None:
-        """Like `end`, and fail all waiting operations with `error`."""
         if self.downlinks is not None:
             self.downlinks.close()
         self.background.clones.tasks.cancel()
-        self.end(ending)
-        self.leases.end()
-        self._resources.totals.earlier_recalls += self.leases.recalled
-        self.writes.end(error)
-        self._resources.policy.suspended.clear()  # only a leader notices when they are added again
-        if self.barrier is not None:
-            self.barrier.close(error)
+        super().step_down(ending, error)
 
     async def stopped(self) -> None:
         await super().stopped()
         await self.background.clones.tasks.wait()
-        await self.mirroring.close()
 
     def space_short(self, reason: str | None) -> None:
-        """Refuse what consumes space for `reason`; None: accept it again. Mounts may not answer for it either."""
-        self.writes.set_space_short(reason)
-        self.leasing.recall_forbidden()
+        super().space_short(reason)
+        self.leasing.recall_forbidden()  # mounts may not answer for what is refused
 
     # --- from one component to a later one ---
 

@@ -4,7 +4,7 @@ The replicator calls `switch` on the event loop whenever the role changes. Each 
 in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
 and then serves.
 
-Everything that must not outlive a leadership belongs to its LeaderState object. This alone protects against late callbacks. New
+Everything that must not outlive a leadership belongs to its ElectedState. This alone protects against late callbacks. New
 streams get their handler from `current`, or from `proxy`. A node becomes a proxy when the first mount asks for that.
 """
 
@@ -23,6 +23,7 @@ from keelfs.core.cluster import mirror, positions, succession
 from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.leader.proxy_state import ProxyState
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.mirror import promotion
@@ -59,7 +60,7 @@ class Leadership:
         self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
         self._renewal = Alarm(lambda: self._change(leading=True))  # of the current leadership
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
-        self.leader_state: LeaderState | None = None
+        self.leader_state: LeaderState | MirrorState | None = None
         self.proxy_state: ProxyState | None = None
         self.leaderships = 0  # how many have begun: a generation number
 
@@ -72,8 +73,7 @@ class Leadership:
 
     def source_report(self) -> SourceReport | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
-        follower = self.leader_state.mirroring.follower if self.leader_state is not None else None
-        return follower.source_report if follower is not None else None
+        return self.leader_state.follower.source_report if isinstance(self.leader_state, MirrorState) else None
 
     def current(self) -> SessionStreams | Ending:
         """The handler for client streams, or the reason why this node does not serve."""
@@ -105,7 +105,7 @@ class Leadership:
 
     def downlinks(self) -> Downlinks | None:
         """What takes the links of proxies now."""
-        return self.leader_state.downlinks if self.leader_state is not None else None
+        return self.leader_state.downlinks if isinstance(self.leader_state, LeaderState) else None
 
     def elsewhere(self) -> Ending:
         """The ending for streams at a node that does not lead."""
@@ -196,7 +196,8 @@ class Leadership:
         is_recent = self._applier.index_applied > self._index_at_start  # an entry from before the start may be days old
         if self._applier.last_wall_ns and is_recent:
             self._resources.time.continue_from(self._applier.last_wall_ns)
-        leader_state = LeaderState(self._resources)
+        source = mirror.find(self._resources.store)
+        leader_state = LeaderState(self._resources) if source is None else MirrorState(self._resources, source)
         leader_state.begin()
         self.leader_state = leader_state
         self._subscribe()

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from keelfs.core import keys, reads
+from keelfs.core.cluster import succession
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.leader_tables import LeaderTables
@@ -20,21 +21,11 @@ from keelfs.protos.lease_times import LEASE_S
 
 
 class Leasing:
-    """`owns_data`: whether this cluster may change files."""
-
-    def __init__(
-        self,
-        resources: ServerResources,
-        tables: LeaderTables,
-        writes: Writes,
-        stores: StoreWatch,
-        owns_data: Callable[[], bool],
-    ) -> None:
+    def __init__(self, resources: ServerResources, tables: LeaderTables, writes: Writes, stores: StoreWatch) -> None:
         self._txn = resources.store
         self._leases = leases = tables.leases
         self._writes = writes
         self._stores = stores
-        self._owns_data = owns_data
         self.admission: Final = Admission(
             self._txn, leases, tables.reservations.unlimited, tables.reservations.owners_unlimited
         )
@@ -82,7 +73,7 @@ class Leasing:
 
     def _may_lease(self, volume: int, session: int = 0) -> bool:
         """Whether every change in the volume will be accepted, so that a mount may answer for it."""
-        if not self._owns_data() or self._is_synchronous(volume) or self._txn.get(keys.quarantine(volume)):
+        if succession.fence(self._txn) is not None or self._is_synchronous(volume) or self._txn.get(keys.quarantine(volume)):
             return False
         if self.admission.growth.is_vast(volume) or self._stores.why_barred(volume, session):
             return False

@@ -34,7 +34,6 @@ _CALL_S: Final = 5.0
 class MovingLeader(Protocol):
     """The part of LeaderState that moves use."""
 
-    is_mirror: bool
     writes: Writes
     tables: LeaderTables
     stores: StoreWatch
@@ -44,7 +43,7 @@ class MovingLeader(Protocol):
 
 
 class Moving:
-    """`departures`: by volume. A mirror only follows its source's moves."""
+    """`departures`: by volume."""
 
     def __init__(self, resources: ServerResources, serving: MovingLeader, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
@@ -72,7 +71,7 @@ class Moving:
 
     @property
     def handlers(self) -> Handlers:
-        return {} if self._serving.is_mirror else dict.fromkeys((LeaveVolume, ReceiveVolume), self._on_step)
+        return dict.fromkeys((LeaveVolume, ReceiveVolume), self._on_step)
 
     def written(self, entry: Entry, writes: Sequence[bytes]) -> None:
         for departure in self.departures.values():

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.core.entry import Item, ReceiveVolume, Result
-from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
 from keelfs.metaserver.proxy.shared_leases import SharedLeases
@@ -24,7 +23,7 @@ class ProxyState(ServingState):
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))
-        super().__init__(resources, tables, StoreWatch(resources))
+        super().__init__(resources, tables)
         self._link = link = CurrentLink()
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files

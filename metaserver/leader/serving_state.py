@@ -1,4 +1,4 @@
-"""What a node needs to serve mounts in any role: as the leader or a mirror (leader_state.py), or as a proxy (proxy_state.py).
+"""What a node needs to serve mounts in any role: while it leads (elected_state.py), or as a proxy (proxy_state.py).
 
 sessions         which clients are attached                           session/sessions.py
 tables           what else they have: streams, open files, caches     serving/session_tables.py
@@ -38,13 +38,13 @@ class ServingState(SessionOwner):
 
     stream_handler: SessionStreams  # a subclass makes it, with its role
 
-    def __init__(self, resources: ServerResources, tables: SessionTables, stores: StoreWatch) -> None:
+    def __init__(self, resources: ServerResources, tables: SessionTables) -> None:
         self._resources = resources
         self._tasks = LeaderTasks(resources.on_fatal)
         self.has_ended = False
         self.tables = tables
         self.sessions: Final = tables.sessions
-        self.stores = stores
+        self.stores = StoreWatch(resources)
         self.supervision: Final = Supervision(resources, tables)
         self.pages: Final = listing_pages.ListingPages(tables.shown)
         self._objects = ObjectRequests(resources, tables.shown)

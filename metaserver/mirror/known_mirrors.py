@@ -12,7 +12,6 @@ that mirrors can report after the source itself was away.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -76,7 +75,6 @@ class Mirrors:
         self._noted: dict[str, tuple[float, int]] = {}  # when, and after how many changes; -1: it lacked some
         self._late_since: dict[str, float] = {}
         self._lapsed: set[str] = set()
-        self.granting: Final = asyncio.Lock()  # a node that is being removed must not get its grant back (node_grants.py)
 
     def observe(self, items: Sequence[Item], results: Sequence[Result]) -> None:
         """Count the entries that a mirror could lack."""

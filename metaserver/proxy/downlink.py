@@ -31,11 +31,9 @@ from keelfs.metaserver.proxy.link import HELD_FRAME_BYTES, Outlet, ProxyLink
 from keelfs.metaserver.replica.read_barrier import Barrier
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
-from keelfs.metaserver.session.acknowledgements import Acknowledgements
-from keelfs.metaserver.session.cache_interest import CacheInterest
+from keelfs.metaserver.serving.session_tables import SessionTables
 from keelfs.metaserver.session.endings import GONE, Ending
-from keelfs.metaserver.session.open_files import OpenFiles
-from keelfs.metaserver.session.sessions import LiveSession, Sessions
+from keelfs.metaserver.session.sessions import LiveSession
 from keelfs.metaserver.session.streams import Stream, StreamBudget
 from keelfs.metaserver.session.turns import UNLIMITED, Share
 from keelfs.protos import link_pb2
@@ -58,11 +56,8 @@ class Downlinks:
 
     resources: ServerResources
     stream_handler: SessionStreams
-    sessions: Sessions
+    tables: SessionTables
     leases: LeaseTable
-    interest: CacheInterest
-    acknowledgements: Acknowledgements
-    open_files: OpenFiles
     barrier: Barrier
     links: set[ProxyLink] = field(default_factory=set)
     watchers: set[Stream] = field(default_factory=set)
@@ -88,9 +83,9 @@ class Downlinks:
         """Return when every proxy has applied what this node has, or has lost its lease."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         # Positive, so that `_Watcher.awaited` sends it. The proxy knows no such change, so it answers when it gets here.
-        seq = -next(self.acknowledgements.own_seqs)
-        self.acknowledgements.notified(0, seq, self.watchers)
-        self.acknowledgements.answer(0, seq, partial(settle, done, None))
+        seq = -next(self.tables.acknowledgements.own_seqs)
+        self.tables.acknowledgements.notified(0, seq, self.watchers)
+        self.tables.acknowledgements.answer(0, seq, partial(settle, done, None))
         await done
 
     def close(self) -> None:
@@ -128,6 +123,7 @@ class _Downlink:
 
     def __init__(self, leader: Downlinks, link: ProxyLink, caller: RemoteCaller) -> None:
         self._leader = leader
+        self._tables = leader.tables
         self._link = link
         self._caller = caller
         self._clock = leader.resources.clock
@@ -160,7 +156,7 @@ class _Downlink:
         self._leader.links.discard(self._link)
         served = [*(one.session for one in self._channels.values()), *(one for one in self._vouched if one.is_vouched)]
         for session in filter(None, served):
-            self._leader.sessions.cut_off(session)
+            self._tables.sessions.cut_off(session)
         if served:
             _log.info("the link to a proxy has closed", node=self._caller.name, mounts=len(served))
         for channel in tuple(self._channels.values()):
@@ -186,8 +182,8 @@ class _Downlink:
             channel.close()
 
     def alive(self, item: link_pb2.LinkItem) -> None:
-        for session in filter(None, map(self._leader.sessions.get, item.alive.numbers)):
-            self._leader.sessions.spoke(session)
+        for session in filter(None, map(self._tables.sessions.get, item.alive.numbers)):
+            self._tables.sessions.spoke(session)
 
     # --- the link's lease ---
 
@@ -202,7 +198,7 @@ class _Downlink:
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
         """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
-        for session in filter(None, map(self._leader.sessions.get, item.vouch.numbers)):
+        for session in filter(None, map(self._tables.sessions.get, item.vouch.numbers)):
             if session.awaited and not session.is_vouched:  # one that has attached since answers for itself
                 session.is_vouched = True
                 self._vouched.append(session)
@@ -231,25 +227,25 @@ class _Downlink:
             return
         watcher = self._watcher_of(m.volume)
         for ino in m.inodes:
-            self._leader.interest.watch(watcher, ino)
+            self._tables.interest.watch(watcher, ino)
         is_private = leases.is_late(m.session) or any(leases.holds(m.session, ino) for ino in held)
         self._link.send(id=item.id, shared=link_pb2.Shared(is_private=is_private))
 
     def acknowledged(self, item: link_pb2.LinkItem) -> None:
         m = item.acknowledged
         for watcher in filter(None, (self._watchers.get(m.volume), self._of_volumes.get(m.volume))):
-            self._leader.acknowledgements.acknowledge_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
+            self._tables.acknowledgements.acknowledge_change(watcher, m.session, m.seq, holds_follow=m.holds_follow)
 
     def presume(self, item: link_pb2.LinkItem) -> None:
         """Keep these files for a lease period, in which the session's Opens arrive. `open_files.presume` returns the undo."""
         for ino in item.presume.inodes:
-            asyncio.get_running_loop().call_later(LEASE_S, self._leader.open_files.presume(ino, (item.presume.session,)))
+            asyncio.get_running_loop().call_later(LEASE_S, self._tables.open_files.presume(ino, (item.presume.session,)))
 
     def watch_volumes(self, item: link_pb2.LinkItem) -> None:
         wanted = set(item.watch_volumes.numbers)
         for volume in wanted - self._of_volumes.keys():
             self._of_volumes[volume] = watcher = self._new_watcher(volume)
-            self._leader.interest.watch_everything(watcher)
+            self._tables.interest.watch_everything(watcher)
         for volume in self._of_volumes.keys() - wanted:
             self._forget(self._of_volumes.pop(volume))
 
@@ -262,14 +258,14 @@ class _Downlink:
         watcher = _Watcher(self._leader, self._link, volume)
         watcher.lease_ends_s = self._lease_ends_s
         if self._link.is_open:
-            self._leader.interest.join(watcher)
+            self._tables.interest.join(watcher)
             self._leader.watchers.add(watcher)
         return watcher
 
     def _forget(self, watcher: _Watcher) -> None:
         self._leader.watchers.discard(watcher)
-        self._leader.interest.leave(watcher)
-        self._leader.acknowledgements.leave(watcher)
+        self._tables.interest.leave(watcher)
+        self._tables.acknowledgements.leave(watcher)
 
 
 _ITEMS: Final[dict[str, Callable[[_Downlink, link_pb2.LinkItem], None]]] = {

@@ -147,7 +147,7 @@ async def test_a_role_makes_its_calls_and_the_others_change_nothing(site, who):
 
 
 async def test_an_operator_sees_no_file_names_and_changes_only_the_schedule(site, monkeypatch):
-    monkeypatch.setattr(site.server.leader_state.background.limit_survey, "exceeded", lambda: [Quota(volume="vol", path=b"/d")])
+    monkeypatch.setattr(site.server.leader_state.limit_survey, "exceeded", lambda: [Quota(volume="vol", path=b"/d")])
     site.server.leader_state.activity.set_aside.append(("host", "d/secret", "/mnt/d/secret.set-aside-0"))
     async with line(site.client("operator")) as call, line(site.admin) as admin:
         assert (await admin.ok("Admin.Status")).set_aside[0].path == "d/secret"

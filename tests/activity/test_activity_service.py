@@ -75,7 +75,7 @@ async def test_looking_recalls_nothing_and_a_wait_for_a_lease_counts(tmp_path, m
     monkeypatch.setattr(table, "LEASE_S", 600)
     monkeypatch.setattr(session_streams, "LEASE_S", 600)
     async with serving(tmp_path) as harness, line(harness) as call:
-        await harness.server.leader_state.background.limit_survey.look()
+        await harness.server.leader_state.limit_survey.look()
         holder, other = await harness.peer(acknowledges=True, leases=True), await harness.peer()
         leased = await mkdir(holder, b"d")
         await call.ok("Activity.Overview")
@@ -143,7 +143,7 @@ async def test_directories_and_hints_show_an_operator_no_names(tmp_path, monkeyp
                 await peer.create(b"lock", shared)
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
             await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": shared}, inodes=5)
-            await site.server.leader_state.background.limit_survey.look()
+            await site.server.leader_state.limit_survey.look()
             seen, hidden = await admin.ok("Activity.Overview"), await operator.ok("Activity.Overview")
             await peers[0].change(rename=meta_pb2.Rename(parent=peers[0].root, name=b"data", parent2=peers[0].root, name2=b"x"))
             assert (await admin.ok("Activity.Overview")).growing[0].path == b"/x/secret-run"
@@ -178,7 +178,7 @@ async def test_a_claim_is_named_to_an_operator_and_its_owner_is_not_told_to_set_
         async with line(site.admin) as admin, line(site.client("operator")) as operator:
             for ino, limit in ((emptier, {"inodes": 10}), (claim, {"inodes": 10}), (plain, {"bytes": 1_100_000})):
                 await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": ino}, **limit)
-            await site.server.leader_state.background.limit_survey.look()
+            await site.server.leader_state.limit_survey.look()
             seen, hidden = await operator.ok("Activity.Overview"), await operator.ok("Activity.NearlyFull")
             await admin.ok("Admin.SetQuota", whose={"volume": "vol", "number": claim}, inodes=100)
             raised = await admin.ok("Activity.NearlyFull")
@@ -201,7 +201,7 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
             await top.change(setxattr=meta_pb2.SetXattr(ino=claim, name=key, value=value))
         await (await harness.peer(volume="k8s", subdir=b"claim")).create(b"file", claim)
         await call.ok("Admin.SetQuota", whose={"volume": "k8s", "number": claim}, inodes=1)
-        await harness.server.leader_state.background.limit_survey.look()
+        await harness.server.leader_state.limit_survey.look()
         seen, found = await call.ok("Activity.Overview"), await call.ok("Activity.Mounts", search="of claim team/")
     (hint,) = about(seen, "quota-nearly-full")
     assert hint.text == f"The {'claim team/data' if is_valid else 'PersistentVolume pvc-1'} is 100% full."
@@ -212,7 +212,7 @@ async def test_hints_mounts_and_directories_name_their_claim(tmp_path, name, is_
 async def test_a_full_directory_is_no_problem_once_it_is_removed(tmp_path):
     async with serving(tmp_path) as harness, line(harness) as call:
         await harness.make_volume("kept", trash_days=1)
-        peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.background.limit_survey
+        peer, survey = await harness.peer(volume="kept"), harness.server.leader_state.limit_survey
         await peer.create(b"file", full := await mkdir(peer, b"full"))
         await call.ok("Admin.SetQuota", whose={"volume": "kept", "number": full}, inodes=1)
         await survey.look()

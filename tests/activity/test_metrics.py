@@ -56,11 +56,11 @@ async def test_a_leader_has_every_documented_metric(tmp_path):
         await site.admin.make_volume(capacity_bytes=1 << 30, capacity_inodes=8)
         await call.ok("Admin.SetBackups", store=LocalDir(tmp_path / "backups").url, secret=bytes(32))
         await call.ok("Admin.RunBackup", volume="vol")
-        await site.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=COVERS_ALL)
+        await site.server.leader_state.followed_by.report("far", "h:1", 0, 0, held=COVERS_ALL)
         peer = await site.admin.peer()
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "number": await mkdir(peer, b"d")}, bytes=1 << 20)
         await call.ok("Admin.SetQuota", whose={"volume": "vol", "kind": ops.QUOTA_USER}, soft_inodes=4)
-        await site.server.leader_state.background.limit_survey.look()
+        await site.server.leader_state.limit_survey.look()
         await report(peer, **WORK, store_errors={"put": 1}, dirty_bytes=5, store_retries=3, store_hedged=2)
         for name in ("stranger", "admin"):
             with pytest.raises(Disconnected):
@@ -105,7 +105,7 @@ async def test_the_metrics_follow_the_protection_of_each_volume(tmp_path, monkey
         await call.ok("Admin.RunBackup", volume="vol")
         await call.ok("Admin.NoteRehearsal", archive=settings.archive, error="a gap")
         held = positions.Holdings(own_store=True, covers=("vol", "b"))
-        await harness.server.leader_state.mirroring.followed_by.report("far", "h:1", 0, 0, held=held)
+        await harness.server.leader_state.followed_by.report("far", "h:1", 0, 0, held=held)
         found = await scrape(harness.server)
         assert found.values("keelfs_volume_unprotected", loss="servers") == [0, 0]
         assert [found("keelfs_volume_unprotected", loss="site", volume=name) for name in ("vol", "_other")] == [0, 1]
@@ -124,7 +124,7 @@ async def test_a_mirror_has_its_metrics_and_lags_while_its_source_is_silent(tmp_
         assert {name: row for name, row in found.rows().items() if "_mirror_" in name} == documented(OF_MIRRORS)
         assert [found(f"keelfs_mirror_{name}") for name in ("data_pending_bytes", "data_failing", "halted")] == [9, 0, 0]
         assert not found.values("keelfs_volume_unprotected")
-        follower = copy.server.leader_state.mirroring.follower
+        follower = copy.server.leader_state.follower
         await until(lambda: not follower.source_report.trouble)  # at first, the source "has not been reached yet"
         await source.server.ports.stop(0)
         await until(lambda: follower.source_report.trouble)

@@ -35,7 +35,7 @@ async def leasing(tmp_path: Path) -> AsyncIterator[tuple[Harness, Any, Holder]]:
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         leader_state = harness.server.leader_state
         assert leader_state is not None
-        await leader_state.background.limit_survey.look()
+        await leader_state.limit_survey.look()
         holder = Holder(harness.listen)
         try:
             yield harness, stub, await holder.attach(client="host:/mnt", acknowledges=True, leases=True)

@@ -183,7 +183,7 @@ async def test_a_planned_promotion_gives_the_source_time_for_a_lease(tmp_path, m
 async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_the_new_owner(tmp_path):
     async with sites(tmp_path, "one", "two") as (source, one, two):
         peer = await source.peer()
-        await until(lambda: len(list(source.server.leader_state.mirroring.followed_by.progress())) == 2)
+        await until(lambda: len(list(source.server.leader_state.followed_by.progress())) == 2)
         made = 0
         promotion = asyncio.create_task(promote(one))
         while not (answer := await peer.create(b"f%d" % made)).errno:
@@ -195,7 +195,7 @@ async def test_a_planned_promotion_loses_nothing_and_the_other_mirrors_follow_th
         assert (await mine.lookup(b"f%d" % made)).errno == errno.ENOENT
         assert not (await mine.create(b"after")).errno
         await equal(one, two)
-        await until(lambda: one.server.leader_state.mirroring.predecessor.fenced)
+        await until(lambda: one.server.leader_state.predecessor.fenced)
         async with source.admin_stub() as stub:
             status = await stub.Status(admin_pb2.StatusRequest())
             assert (status.read_only, one.listen in status.read_only_reason) == (True, True)
@@ -240,7 +240,7 @@ async def test_a_source_that_comes_back_is_fenced_before_its_first_write(tmp_pat
                 status = await stub.Status(changelog_pb2.MirrorStatusRequest())
             assert (status.replaced_by, status.epoch) == (one.admin, 0)
             assert source.server.store.index_applied > status.replaced_at > 0
-            await until(lambda: one.server.leader_state.mirroring.predecessor.fenced)
+            await until(lambda: one.server.leader_state.predecessor.fenced)
 
 
 async def test_a_source_whose_mirror_never_took_over_takes_its_data_back(tmp_path):
@@ -269,7 +269,7 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
         copied(first, tmp_path / "away")
         async with serving(tmp_path / "away", volume=False) as copy:
             await equal(first, copy)
-            await until(lambda: len(list(first.server.leader_state.mirroring.followed_by.progress())) == 1)
+            await until(lambda: len(list(first.server.leader_state.followed_by.progress())) == 1)
             await equal(first, copy)
             source.log.quorum = False
             assert not (await promote(copy, force=True)).complete
@@ -280,7 +280,7 @@ async def test_a_new_leader_of_a_replaced_source_asks_its_mirrors_before_it_serv
             peer = await source["n2"].peer()
             refused = await peer.create(b"f")
             assert (refused.errno, copy.listen in refused.detail) == (errno.EROFS, True)
-            await until(lambda: copy.server.leader_state.mirroring.predecessor.fenced)
+            await until(lambda: copy.server.leader_state.predecessor.fenced)
             assert len(source.digests) == 1
 
 
@@ -333,7 +333,7 @@ async def test_data_of_removed_files_is_kept_until_the_mirror_knows_of_the_remov
                 copied(source, away)
                 async with serving(away, volume=False) as copy:
                     await equal(source, copy)
-                    await until(lambda: source.server.leader_state.mirroring.followed_by.needed_ns() is not None)
+                    await until(lambda: source.server.leader_state.followed_by.needed_ns() is not None)
         assert await deletable() == []
         async with serving(away, volume=False) as copy:
             await equal(source, copy)
@@ -392,12 +392,12 @@ async def test_a_mirror_with_a_store_of_its_own(tmp_path):
         assert (told.store, told.data_index, told.pending_bytes) == ("file:///own", index, 7)
         await equal(source, copy)  # all of this is in the mirror's own key
         await stub.Copied(changelog_pb2.CopyReport(store="file:///own", data_index=index, data_ns=5, incomplete=[1]))
-        await until(lambda: any("vol" in one.lacks for one in source.server.leader_state.mirroring.followed_by.described()))
+        await until(lambda: any("vol" in one.lacks for one in source.server.leader_state.followed_by.described()))
 
         await stub.SetStore(changelog_pb2.SetStoreRequest(url="file:///new"))
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: copy.server.leader_state.mirroring.follower.source_report.trouble)
+        await until(lambda: copy.server.leader_state.follower.source_report.trouble)
         with pytest.raises(grpc.aio.AioRpcError, match="lacks data"):
             await stub.Promote(changelog_pb2.PromoteRequest())
         await stub.Promote(changelog_pb2.PromoteRequest(force=True))
@@ -469,7 +469,7 @@ async def test_the_changelog_of_a_new_owner_tells_its_changes(tmp_path):
 async def test_a_mirror_says_that_its_source_is_silent(tmp_path, monkeypatch):
     async with sites(tmp_path, "away") as (_, copy):
         monkeypatch.setattr(follower, "_SILENT_MAX_S", 0.05)
-        await until(lambda: "silent for too long" in copy.server.leader_state.mirroring.follower.source_report.trouble)
+        await until(lambda: "silent for too long" in copy.server.leader_state.follower.source_report.trouble)
 
 
 async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor_reports(tmp_path, monkeypatch):
@@ -485,6 +485,6 @@ async def test_a_mirror_that_is_ahead_of_its_restored_source_neither_follows_nor
         async with serving(tmp_path / "restored", volume=False) as source:
             copied(lost, tmp_path / "away", address=source.admin)
             async with serving(tmp_path / "away", volume=False) as copy:
-                await until(lambda: copy.server.leader_state.mirroring.follower.source_report.needs_copy)
-                known = source.server.leader_state.mirroring.followed_by
+                await until(lambda: copy.server.leader_state.follower.source_report.needs_copy)
+                known = source.server.leader_state.followed_by
                 await until(lambda: all(one.silent_ms > 300 for one in known.described()))

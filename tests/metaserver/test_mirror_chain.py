@@ -67,7 +67,7 @@ async def test_mounts_at_the_last_mirror_write_to_the_source(tmp_path):
 
 async def test_the_source_keeps_deleted_data_for_the_last_mirror(tmp_path):
     async with chain(tmp_path) as (source, middle, last):
-        followed_by = source.server.leader_state.mirroring.followed_by
+        followed_by = source.server.leader_state.followed_by
         await until(lambda: len(list(followed_by.progress())) == 2)
         await last.close_peers()
         await last.server.stop()
@@ -87,9 +87,9 @@ async def test_a_mirror_that_cannot_reach_the_source_reports_through_the_middle_
         await peer.create(b"f")
         await equal(source, last)
         wanted = mirror.find(last.server.store).index
-        known = source.server.leader_state.mirroring.followed_by.progress
+        known = source.server.leader_state.followed_by.progress
         await until(lambda: {one.cluster: one.index for one in known()}.get(last.server.cluster_id, 0) >= wanted)
-        assert last.server.leader_state.mirroring.reports.trouble  # of the source itself
+        assert last.server.leader_state.reports.trouble  # of the source itself
         request = changelog_pb2.ReportRequest(cluster="c", source="a:1", index=1, now_ns=1, of="another source")
         async with mirror_stub(middle) as stub:
             with pytest.raises(grpc.aio.AioRpcError, match="a mirror itself"):
@@ -101,7 +101,7 @@ async def test_the_last_mirror_is_promoted_while_only_the_source_is_gone(tmp_pat
     async with chain(tmp_path) as (source, middle, last):
         await source.close_peers()
         await source.server.stop()
-        await until(lambda: last.server.leader_state.mirroring.follower.source_report.trouble)
+        await until(lambda: last.server.leader_state.follower.source_report.trouble)
         await until(lambda: readers(middle))
         await promote(last)
         await equal(last, middle)
@@ -138,7 +138,7 @@ async def test_the_middle_mirror_is_promoted_and_the_last_one_follows_it(tmp_pat
         await promote(middle, force=True)
         await equal(middle, last)
         assert not mirror.find(last.server.store).through
-        await until(lambda: last.server.leader_state.mirroring.source.cluster == middle.server.cluster_id)
+        await until(lambda: last.server.leader_state.source.cluster == middle.server.cluster_id)
         back = await last.peer(session=here.attached.session, secret=here.attached.secret)
         assert back.attached.resumed
         back.seq = here.seq

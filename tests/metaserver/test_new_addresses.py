@@ -149,7 +149,7 @@ async def test_a_mirror_is_told_the_new_addresses_of_its_source_and_takes_no_oth
         serving(tmp_path / "mirror", volume=False) as copy,
         mirror_stub(copy) as stub,
     ):
-        await until(lambda: "keelfs mirror follow" in copy.server.leader_state.mirroring.follower.source_report.trouble)
+        await until(lambda: "keelfs mirror follow" in copy.server.leader_state.follower.source_report.trouble)
         with pytest.raises(grpc.aio.AioRpcError, match="has not replaced"):
             await stub.Follow(changelog_pb2.FollowOwnerRequest(source=stranger.admin))
         await stub.Follow(changelog_pb2.FollowOwnerRequest(source=source.admin))

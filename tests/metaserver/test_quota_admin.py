@@ -200,7 +200,7 @@ async def test_who_is_above_a_soft_limit_shows_in_the_status(tmp_path, monkeypat
         await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(number=folder), soft_bytes=4096, grace_s=1000))
         await write(peer, b"f", 4096, folder)
         leader_state = harness.server.leader_state
-        survey = leader_state.background.limit_survey
+        survey = leader_state.limit_survey
         await survey.look()
         assert not (await stub.Status(admin_pb2.StatusRequest())).soft_exceeded
         await write(peer, b"g", 1, folder)
@@ -255,7 +255,7 @@ async def test_a_commit_that_is_refused_before_the_log_keeps_its_reservation(tmp
 async def test_clients_hear_when_the_last_limit_on_bytes_is_gone(tmp_path):
     async with serving(tmp_path) as harness, harness.admin_stub() as stub:
         peer = await harness.peer()
-        survey = harness.server.leader_state.background.limit_survey
+        survey = harness.server.leader_state.limit_survey
         for more, limited in (({"inodes": 7}, None), ({"bytes": 1 << 20}, True), ({"bytes": 0}, False)):
             peer.notes.clear()
             await stub.SetQuota(admin_pb2.SetQuotaRequest(whose=whose(kind=1, number=5), **more))

@@ -156,7 +156,7 @@ async def test_a_survey_that_ends_while_a_limit_is_set_allows_no_lease(tmp_path:
     async with scene(tmp_path) as one:
         leader_state, volume = one.harness.server.leader_state, one.mine.attached.volume_id
         async with leader_state.leasing.suspended(volume):
-            await leader_state.background.limit_survey.look()
+            await leader_state.limit_survey.look()
             assert (await one.mine.mkdir(b"meanwhile"))[1] is False
         assert (await one.mine.mkdir(b"later"))[1] is True
 

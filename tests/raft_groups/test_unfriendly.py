@@ -59,7 +59,7 @@ async def test_the_source_keeps_a_volume_until_the_mirrors_of_the_target_have_it
         source, target = (site.server for site in cluster.sites.values())
         assert source.leader_state is not None
         assert target.leader_state is not None
-        departures, mirrors = source.leader_state.moving.departures, target.leader_state.mirroring.followed_by
+        departures, mirrors = source.leader_state.moving.departures, target.leader_state.followed_by
         before, held = (target.store.index_applied, target.leader_state.writes.now_ns), Holdings(own_store=True, covers=("*",))
         await mirrors.report("mirror", "far:1", *before, held=held)
         await cluster.admin(lambda client: client.move_volume("a", 2))

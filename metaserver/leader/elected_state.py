@@ -1,0 +1,138 @@
+"""What a node has while it leads, in a mirror (mirror_state.py) or in any other cluster (leader_state.py). Besides the
+components of serving_state.py, these are:
+
+    writes       the queue of operations in front of the log              replica/writes.py
+    leases       which session holds which directory; none at a mirror    lease/table.py
+    catalog      the Raft groups, and the places of volumes               groups/catalog.py
+    copying      the copying of data to a mirror's own store              mirror/mirror_store.py
+
+A leadership begins and ends within one step of the event loop. Code that still refers to an ended leadership sees its old
+tables and cannot propose anything. A single node has one leadership, from startup to shutdown.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from keelfs.base.log import get_logger
+from keelfs.core.cluster.catalog import FIRST
+from keelfs.metaserver.background import space
+from keelfs.metaserver.background.limit_survey import LimitSurvey
+from keelfs.metaserver.background.schedules import Overdue
+from keelfs.metaserver.groups.catalog import Catalog
+from keelfs.metaserver.groups.copy import CatalogCopy
+from keelfs.metaserver.groups.original import Original
+from keelfs.metaserver.leader.leader_tables import LeaderTables
+from keelfs.metaserver.leader.serving_state import ServingState
+from keelfs.metaserver.mirror.mirror_store import Copying
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.replica.read_barrier import Barrier, NoQuorum
+from keelfs.metaserver.replica.writes import Writes
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.serving.leader_activity import LeaderActivity
+from keelfs.metaserver.serving.role import ServingRole
+from keelfs.metaserver.serving.session_streams import SessionStreams
+from keelfs.metaserver.session.endings import Ending
+from keelfs.metaserver.session.sessions import Sessions
+from keelfs.protos.meta_pb2 import End
+from keelfs.raft.errors import ReplicationError
+
+_log = get_logger(__name__)
+
+MEMBERS_INTERVAL_S: Final = 1.0
+
+
+class ElectedState(ServingState, abc.ABC):
+    """`barrier`: None on a single node."""
+
+    is_mirror: bool
+    tables: LeaderTables
+
+    def __init__(self, resources: ServerResources, writes: Writes, sessions: Sessions) -> None:
+        config, store = resources.config, resources.store
+        super().__init__(resources, LeaderTables(resources, sessions))
+        self.writes = writes
+        self.leases: Final = self.tables.leases
+        self.activity: Final = LeaderActivity(resources)
+        self.limit_survey: Final = LimitSurvey(store, resources.time, self.tables.reservations)
+        self.catalog: Final[Catalog] = Original(resources, self) if config.group == FIRST else CatalogCopy(resources, self)
+        self.copying: Final = Copying(store, resources.replicator, config, resources.time.steady_ns())
+        self.barrier: Final = (
+            Barrier(resources.replicator.confirm, resources.on_fatal, wait_max_s=config.wait_max_s)
+            if resources.cluster is not None
+            else None
+        )
+        self.granting: Final = (
+            asyncio.Lock()
+        )  # a node that is being removed must not get its grant back (mirror/node_grants.py)
+        self._space = space.SpaceWatch(resources)
+
+    def _serve_as(self, role: ServingRole) -> None:
+        activity = self.activity if self.activity.is_on else None
+        self.stream_handler = SessionStreams(self._resources, self.tables, self.supervision, role, activity)
+
+    @property
+    @abc.abstractmethod
+    def observers(self) -> Observers:
+        """The tables that follow the applied operations, in calling order."""
+
+    def owns_data(self) -> bool:
+        """Whether this cluster may change files and delete objects."""
+        return False
+
+    @property
+    def overdue_schedules(self) -> Mapping[int, Mapping[int, Overdue]]:
+        """By volume, and then by directory."""
+        return {}
+
+    def cpu_share(self) -> float:
+        return self.activity.cpu_share()
+
+    async def wait_for_proxies(self) -> None: ...
+
+    # --- lifecycle ---
+
+    def begin(self) -> None:
+        resources, tasks = self._resources, self._tasks
+        super().begin()
+        tasks.start("limit survey", self.limit_survey.run)
+        tasks.start("activity", self.activity.run)
+        tasks.every(MEMBERS_INTERVAL_S, "members", self.announce_members)
+        if resources.cluster is not None:
+            tasks.every(min(resources.config.wait_max_s / 8, 1.0), "stalls", self._give_up_stalled)
+        tasks.every(space.INTERVAL_S, "space", self._look_at_space)
+        self._look_at_space()
+
+    def _look_at_space(self) -> None:
+        if self._space.look():
+            self.space_short(self._space.reason)
+
+    def space_short(self, reason: str | None) -> None:
+        """Refuse what consumes space for `reason`; None: accept it again."""
+        self.writes.set_space_short(reason)
+
+    def announce_members(self) -> None:
+        self.tables.streams.announce_members(self._resources.addresses(), len(self.sessions))
+
+    def _give_up_stalled(self) -> None:
+        """Fail waiting operations when an entry has had no result for too long."""
+        limit_s = self._resources.config.wait_max_s
+        if self.writes.stalled_s < limit_s:
+            return
+        reason = f"the cluster has not accepted an entry for {limit_s:g} s"
+        _log.warning("closing all streams, because the log accepts no entries", waiting=self.writes.queued, seconds=limit_s)
+        self.tables.streams.end_all(Ending(End.UNAVAILABLE, "no-quorum", reason))
+        self.writes.give_up(NoQuorum(reason))
+
+    def step_down(self, ending: Ending, error: ReplicationError) -> None:
+        """Like `end`, and fail all waiting operations with `error`."""
+        self.end(ending)
+        self.leases.end()
+        self._resources.totals.earlier_recalls += self.leases.recalled
+        self.writes.end(error)
+        self._resources.policy.suspended.clear()  # only a leader notices when they are added again
+        if self.barrier is not None:
+            self.barrier.close(error)

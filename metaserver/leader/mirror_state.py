@@ -1,0 +1,70 @@
+"""Everything that exists only while this node leads a mirror. Its mounts get no leases, and their changes go to the source.
+Only the source ends sessions, removes files and makes backups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from keelfs.core.cluster import mirror
+from keelfs.metaserver.leader.elected_state import ElectedState
+from keelfs.metaserver.mirror.follower import Follower
+from keelfs.metaserver.mirror.forwarded_sessions import ForwardedSessions
+from keelfs.metaserver.mirror.mirror_writes import MirrorWrites
+from keelfs.metaserver.mirror.progress_reports import Reports
+from keelfs.metaserver.replica.observers import Observers
+from keelfs.metaserver.resources import ServerResources
+from keelfs.metaserver.session.streams import Stream
+from keelfs.protos import meta_pb2
+
+_READ_ONLY: Final = "this mount is read-only, because it has no session there (--consistency local, or no connection)"
+
+
+class _NoObstacles:
+    """Implements Obstacles. No mount holds a directory here."""
+
+    def concerns(self, stream: Stream) -> bool:
+        return False
+
+    def defers(
+        self, stream: Stream, request: meta_pb2.Request, kind: str, again: Callable[[bool], None], *, reported: bool
+    ) -> bool:
+        return False
+
+    def hidden_among(self, stream: Stream, inodes: frozenset[int]) -> frozenset[int]:
+        return frozenset()
+
+
+class MirrorState(ElectedState):
+    """`source`: what this cluster mirrored when the leadership began."""
+
+    is_mirror = True
+
+    def __init__(self, resources: ServerResources, source: mirror.Mirror) -> None:
+        why_read_only = f"this is a mirror of {source.source}; {_READ_ONLY}"
+        super().__init__(resources, MirrorWrites(resources, why_read_only), self._local_sessions(resources))
+        self.source: Final = source
+        self.follower: Final = Follower(resources)
+        self.reports: Final = Reports(resources, source, self.follower)
+        self._forwarded = ForwardedSessions(resources, source, self.sessions, self.follower, self.reports)
+        self._serve_as(self._forwarder(self._forwarded, _NoObstacles(), self.barrier, why_read_only))
+
+    @property
+    def observers(self) -> Observers:
+        tables, each_entry = self.tables, [self._forwarded.observe, self.copying.observe]
+        if self.activity.is_on:
+            each_entry.append(self.activity.directories.observe)
+        observers = tables.permits, self.stores, self.supervision, tables.streams, tables.reservations, tables.interest
+        return Observers(*observers, self.catalog, each_entry=each_entry, on_costly=self.supervision.on_costly)
+
+    def begin(self) -> None:
+        self._tasks.start("follower", self.follower.run)
+        self._tasks.start("copying", self.copying.run)
+        self._tasks.start("forwarded sessions", self._forwarded.run)
+        self._tasks.start("reports to the source", self.reports.run)
+        super().begin()
+
+    async def stopped(self) -> None:
+        await super().stopped()
+        await self._forwarded.close()
