@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import json
 import uuid
 from collections.abc import AsyncGenerator
 from typing import Final
@@ -22,11 +21,8 @@ from keelfs.base.tasks import BackgroundTasks
 from keelfs.core import entry as ops
 from keelfs.core import keys, reads
 from keelfs.core.cluster import catalog, mirror, moves, succession
-from keelfs.core.errors import FsError
 from keelfs.core.model import Inode, Volume
 from keelfs.core.ops.repair import require_sane
-from keelfs.core.tree import trash
-from keelfs.metaserver import buckets
 from keelfs.metaserver.admin import (
     inode_info,
     junction_admin,
@@ -35,6 +31,7 @@ from keelfs.metaserver.admin import (
     status,
     summaries,
     trash_admin,
+    volume_admin,
 )
 from keelfs.metaserver.admin.backup_admin import BackupAdmin
 from keelfs.metaserver.admin.base_service import answering, streaming
@@ -44,34 +41,20 @@ from keelfs.metaserver.admin.grant_admin import GrantAdmin
 from keelfs.metaserver.admin.move_admin import MoveAdmin
 from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.admin.volume_descriptions import VolumeDescriber
-from keelfs.metaserver.backup.volume_backups import WAIT_S
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import referrals
 from keelfs.metaserver.leader.elected_state import ElectedState
-from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
 from keelfs.metaserver.replica import log_format, quota_accounts
 from keelfs.metaserver.replica.node_state import NodeState
 from keelfs.metaserver.resources import ServerResources
-from keelfs.metaserver.settings import check_stores, check_volume_name, encodings_in, fill, store_to_sign_for, without_keys
-from keelfs.protocol import wire
+from keelfs.metaserver.settings import check_stores, check_volume_name, fill, without_keys
 from keelfs.protos import admin_pb2, admin_pb2_grpc, raft_pb2
 
 _log = get_logger(__name__)
 
-DESTROY_STEP: Final = 500
 _STALL_BYTES_MAX: Final = 16 << 10
 RENEW_S: Final = 0.1  # a large repair has many steps; clients reconnect once, after the last one
-
-
-def _require(result: ops.Result, name: str) -> ops.Result:
-    if result.errno:
-        raise AdminError(result.errno, "refused", f"volume {name!r}: {result.detail or 'errno ' + str(result.errno)}")
-    return result
-
-
-async def _destroy_step(leader_state: LeaderState, volume: Volume, by: str, limit: int) -> int:
-    return _require(await leader_state.writes.call(ops.DestroyVolume(volume.id, limit), by=by), volume.name).count
 
 
 class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServicer):
@@ -91,11 +74,11 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         name = check_volume_name(request.name)
         # Made here, because the state machine must be deterministic.
         settings = fill(request.settings_json, uuid.uuid4().hex)
-        await self._require_keys("", settings)
+        await volume_admin.require_keys(self._resources, "", settings)
         await self._place(name, request.group)
         await self._finalize_if_new(call)
         made = ops.CreateVolume(name, settings, request.uid, request.gid, request.mode or 0o755)
-        _require(await leader_state.writes.call(made, by=call.identity), name)
+        volume_admin.require_done(await leader_state.writes.call(made, by=call.identity), name)
         _log.info("volume created", volume=name)
         return await self._described(name)
 
@@ -124,32 +107,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
     async def DestroyVolume(self, request: admin_pb2.DestroyVolumeRequest, call: Call) -> admin_pb2.DestroyVolumeReply:
         leader_state = self._owner_state()
         await self._reported(request.name)
-        volume = self._find(request.name)
-        self._require_destroyable(leader_state, volume, force=request.force)
-        if request.check_only:
-            return admin_pb2.DestroyVolumeReply()
-        async with leader_state.volume_backups.destroying(volume):
-            try:
-                self._require_destroyable(leader_state, volume, force=request.force)  # the store may have taken seconds
-            except AdminError as error:
-                why = f"{error}. The volume stays, but its earlier backups were already removed"
-                raise AdminError(error.errno, error.reason, why) from error
-            # The first step marks the volume, so that no client can attach any more.
-            limit = 0 if request.begin_only else DESTROY_STEP
-            removed = inodes = await _destroy_step(leader_state, volume, call.identity, limit)
-            for session in [session for session in leader_state.sessions if session.volume == volume.id]:
-                await leader_state.sessions.close(session, expired=True)
-            if request.begin_only:
-                if leader_state.archiver.is_on:  # or a restore could bring the volume back without its objects
-                    await leader_state.archiver.flush(WAIT_S)
-                return admin_pb2.DestroyVolumeReply()
-            while inodes:
-                inodes = await _destroy_step(leader_state, volume, call.identity, DESTROY_STEP)
-                removed += inodes
-            slices = await self._forget_slices(leader_state, volume)
-        await leader_state.catalog.settle(volume.name)
-        _log.info("volume destroyed", volume=volume.name, inodes=removed, slices=slices)
-        return admin_pb2.DestroyVolumeReply(inodes=removed, slices=slices)
+        return await volume_admin.destroy(self._txn, leader_state, self._find(request.name), request, call.identity)
 
     @answering
     async def SetVolume(self, request: admin_pb2.SetVolumeRequest, call: Call) -> admin_pb2.Volume:
@@ -157,30 +115,16 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         await self._reported(request.name)
         volume = self._find(request.name)
         check_stores(request.settings_json)
-        await self._require_keys(volume.settings_json, request.settings_json)
-        self._require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
-        if _leaves_store(volume.settings_json, request.settings_json):
+        await volume_admin.require_keys(self._resources, volume.settings_json, request.settings_json)
+        volume_admin.require_no_mounts_to_encrypt(leader_state, volume, request.settings_json)
+        if volume_admin.leaves_store(volume.settings_json, request.settings_json):
             # Otherwise a returning mount's truncation would be applied, and the data that it wrote afterwards refused.
             await leader_state.sessions.close_dormant(volume.id)
         async with leader_state.leasing.suspended(volume.id):
             change = ops.SetVolume(volume.id, request.settings_json)
-            _require(await leader_state.writes.call(change, by=call.identity), volume.name)
+            volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("volume settings changed", volume=volume.name, changes=without_keys(request.settings_json))
         return await self._described(request.name)
-
-    def _require_no_mounts_to_encrypt(self, leader_state: LeaderState, volume: Volume, changes_json: str) -> None:
-        if "encryption" in encodings_in(changes_json) - encodings_in(volume.settings_json):
-            clients = sum(session.volume == volume.id for session in leader_state.sessions)
-            if clients:  # they have no key, and could write no more
-                raise AdminError(errno.EBUSY, "refused", f"volume {volume.name!r} has mounts ({clients}); unmount them first")
-
-    async def _require_keys(self, settings_json: str, changes_json: str) -> None:
-        """Refuse presigned URLs that would not work, before any mount depends on them."""
-        if store := store_to_sign_for(settings_json, changes_json):
-            try:
-                await buckets.required(self._resources.config.buckets).check(store)
-            except FsError as error:
-                raise AdminError(errno.EINVAL, "bad-settings", f"presigned URLs do not work: {error.detail}") from error
 
     # --- the trash ---
 
@@ -216,35 +160,6 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         volume = self._find(request.volume)
         async with leader_state.leasing.suspended(volume.id):
             return await trash_admin.restore(self._txn, leader_state.writes, volume, request, call.identity)
-
-    async def _forget_slices(self, leader_state: LeaderState, volume: Volume) -> int:
-        """Remove a destroyed volume's slices from the delete queue, because no session can attach to it to delete them. All
-        their objects are below `<volume>/` in its store, and the command that destroys the volume removes them."""
-        count = 0
-        async for page in status.pending_deletion_pages(self._txn, wire.FINISHED_MAX):
-            if gone := tuple([one.slice for one in page if one.volume == volume.id]):
-                _require(await leader_state.writes.call(ops.FinishDeletes(gone)), volume.name)
-            count += len(gone)
-        return count
-
-    def _require_destroyable(self, leader_state: LeaderState, volume: Volume, *, force: bool) -> None:
-        if moves.find(self._txn, volume.id).is_under_way:
-            raise AdminError(errno.EBUSY, "in-use", f"volume {volume.name!r} is moving to another Raft group; wait for that")
-        if not force and not volume.destroyed:
-            self._require_unused(volume, sum(session.volume == volume.id for session in leader_state.sessions))
-
-    def _require_unused(self, volume: Volume, attached: int) -> None:
-        if attached:
-            sessions = "1 session" if attached == 1 else f"{attached} sessions"
-            raise AdminError(
-                errno.EBUSY, "in-use", f"volume {volume.name!r} is in use by {sessions}; unmount it, or use --force"
-            )
-        has_trash = trash.of_volume(self._txn, volume.id) is not None
-        inodes = reads.statfs(self._txn, volume.id).usage.inodes - 1 - has_trash  # the root itself, and .trash
-        if inodes > 0:
-            where = ", counting its trash" if has_trash else ""
-            message = f"volume {volume.name!r} is not empty ({inodes} inodes{where}); empty it, or use --force"
-            raise AdminError(errno.ENOTEMPTY, "not-empty", message)
 
     async def _described(self, name: str) -> admin_pb2.Volume:
         pending = await status.pending_deletion_counts(self._txn)
@@ -332,7 +247,7 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
             volume, found = self._account(request.whose, call, changes=True)
             limits = quota_accounts.changed_limits(found.held, request)
             change = ops.SetQuota(volume.id, found.kind, found.number, limits)
-            _require(await leader_state.writes.call(change, by=call.identity), volume.name)
+            volume_admin.require_done(await leader_state.writes.call(change, by=call.identity), volume.name)
         _log.info("quota changed", volume=volume.name, kind=found.kind, number=found.number, limits=limits)
         now = quota_accounts.account(self._txn, volume, found.kind, found.number)
         return (await self._quotas(volume, [now], call))[0]
@@ -454,33 +369,3 @@ class AdminService(MoveAdmin, GrantAdmin, BackupAdmin, admin_pb2_grpc.AdminServi
         leader_state = self._leader_state() if request.at_leader else self._leadership.leader_state
         inode, scope = self._seen(request, call)
         return await inode_info.described(self._txn, inode, leader_state, scope)
-
-    def _seen(
-        self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call
-    ) -> tuple[Inode, GrantScope | None]:
-        """The inode that a request names and, for a tenant, the grant that shows it."""
-        if call.tenant is None:
-            return self._inode(request), None
-        return call.tenant.find(request.volume, request.path, request.ino)
-
-    def _inode(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest) -> Inode:
-        if len(request.path) > wire.PATH_BYTES_MAX:
-            raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
-        if request.ino:
-            volume = self._find(request.volume).id if request.volume else 0
-            inode = reads.getattr(self._txn, request.ino)
-            if volume not in (0, inode.volume):
-                message = f"inode {request.ino} is not in volume {request.volume!r}"
-                raise AdminError(errno.ENOENT, "other-volume", message)
-            return inode
-        root = self._find(request.volume).root
-        path = request.path.strip(b"/")
-        return reads.at_path(self._txn, root, path)
-
-
-def _leaves_store(settings_json: str, changes_json: str) -> bool:
-    """Whether the changes end a move: the previous store is no longer read."""
-    try:
-        return bool(json.loads(changes_json)["far_store"] == "" and json.loads(settings_json)["far_store"])
-    except (ValueError, RecursionError, LookupError, TypeError):
-        return False

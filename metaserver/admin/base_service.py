@@ -19,9 +19,10 @@ from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
-from keelfs.core.model import Volume
+from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.groups.original import Original
@@ -122,6 +123,28 @@ class AdminPortService:
         except FsError as error:
             why = f"there is no volume {name[:80]!r} here; `keelfs volume list` shows the volumes"
             raise AdminError(errno.ENOENT, "no-volume", why) from error
+
+    def _seen(
+        self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call
+    ) -> tuple[Inode, GrantScope | None]:
+        """The inode that a request names and, for a tenant, the grant that shows it."""
+        if call.tenant is None:
+            return self._inode(request), None
+        return call.tenant.find(request.volume, request.path, request.ino)
+
+    def _inode(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest) -> Inode:
+        if len(request.path) > wire.PATH_BYTES_MAX:
+            raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
+        if request.ino:
+            volume = self._find(request.volume).id if request.volume else 0
+            inode = reads.getattr(self._txn, request.ino)
+            if volume not in (0, inode.volume):
+                message = f"inode {request.ino} is not in volume {request.volume!r}"
+                raise AdminError(errno.ENOENT, "other-volume", message)
+            return inode
+        root = self._find(request.volume).root
+        path = request.path.strip(b"/")
+        return reads.at_path(self._txn, root, path)
 
     async def _reported(self, volume: str = "", call: Call | None = None) -> None:
         """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,
