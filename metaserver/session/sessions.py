@@ -186,8 +186,7 @@ class Sessions:
         self._live: dict[int, LiveSession] = {}
         self._unproxied: dict[int, LiveSession] = {}  # those without a stream through a proxy
         self._by_secret: dict[bytes, int] = {}  # by its random part
-        self._opening: dict[bytes, asyncio.Future[None]] = {}
-        self._admitted: dict[bytes, Occupant] = {}  # those of `_opening` that are within their limits, and not open yet
+        self._places = _Places(self, owner)
         self._awaited = 0
         self._unlisted: set[LiveSession] = set()
         self._returned, self._returned_s = 0, -math.inf  # returning sessions that are back, and when the last one came
@@ -268,13 +267,13 @@ class Sessions:
         that one is in use. `replaces`: at a limit, it may close an abandoned one.
         Raises AttachRefused, ReplicationError."""
         identity = permit.caller.identity if permit is not None else ""
-        while (under_way := self._opening.get(secret)) is not None:
+        while (under_way := self._places.opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         before = self.with_secret(secret)
         if before is not None and not before.used and not before.closing and (before.root, before.identity) == (root, identity):
             return before
         secret = secret if secret and before is None else secrets.token_bytes(RANDOM_BYTES)
-        async with self._admitting(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
+        async with self._places.keeping(secret, Occupant(identity, volume, permit), limits, replaces=replaces):
             result = await self._writes.call(ops.OpenSession(volume, root, secret, client[:CLIENT_CHARS_MAX], identity))
         if result.errno:
             detail = result.detail or "the session was refused"
@@ -288,7 +287,7 @@ class Sessions:
         """Open a session again if it is dormant and the client's own; `resume` tells whether it is open then. Raises
         AttachRefused, ReplicationError."""
         identity = permit.caller.identity
-        while (under_way := self._opening.get(secret)) is not None:
+        while (under_way := self._places.opening.get(secret)) is not None:
             await asyncio.wait([under_way])
         if (live := self._live.get(number)) is not None and live.closing and not live.fenced:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
@@ -298,78 +297,10 @@ class Sessions:
         if number in self.dormant.closing:
             raise AttachRefused(Ending(End.UNAVAILABLE, "failed", f"session {number} is expiring; try again"))
         if hmac.compare_digest(record.secret, secret):
-            async with self._admitting(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
+            async with self._places.keeping(secret, Occupant(identity, record.volume, permit), limits, replaces=True):
                 await self._writes.call(
                     ops.OpenSession(record.volume, record.root, b"", record.client, record.identity, number)
                 )
-
-    @contextlib.asynccontextmanager
-    async def _admitting(
-        self, secret: bytes, occupant: Occupant, limits: Sequence[SessionLimit], *, replaces: bool
-    ) -> AsyncIterator[None]:
-        """Keep a place for a session that is being opened. Raises AttachRefused if there is none."""
-        self._opening[secret] = done = asyncio.get_running_loop().create_future()
-        try:
-            while (abandoned := self._in_the_way(limits, replaces)) is not None:
-                _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
-                await self.close(abandoned, expired=True)
-            self._admitted[secret] = occupant
-            await self._make_room(replaces)
-            yield
-        finally:
-            del self._opening[secret]
-            self._admitted.pop(secret, None)
-            done.set_result(None)
-
-    def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
-        """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
-        for most, counts, whose, parts in limits:
-            if len(self._live) + len(self._admitted) < most - (parts[0].reserve if parts else 0):
-                continue  # counting takes milliseconds with thousands of sessions
-            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in self if not one.closing]
-            counted = [pair for pair in (*every, *((None, one) for one in self._admitted.values())) if counts(pair[1])]
-            free = most - len(counted)
-            for part in parts:
-                own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
-                if part.reserve and not leaves_reserve(len(own), free, part.reserve):
-                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other tokens need the rest"
-                    return self._replaceable(own, why, replaces)
-            if free <= 0:
-                own = [session for session, _ in counted]
-                return self._replaceable(own, f"{whose} has reached its limit of {most} sessions", replaces)
-        return None
-
-    def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
-        """An abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
-        opened = [one for one in own if one is not None]
-        abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
-        if replaces and abandoned:
-            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))
-        detail = (
-            f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
-            "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
-        )
-        raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
-
-    async def _make_room(self, replaces: bool) -> None:
-        """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
-        while len(self._live) + len(self._opening) > self.sessions_max:
-            gone = self._dispensable() if replaces else None
-            if gone is None:
-                detail = f"{self.sessions_max} sessions are open, which is the limit"
-                raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
-            _log.warning("closing an abandoned session, because too many are open", session=gone.id, client=gone.client)
-            await self.close(gone, expired=True)
-
-    def _dispensable(self) -> LiveSession | None:
-        """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
-        silent = [one for one in self._live.values() if one.stream is None and not one.is_unlisted and not one.closing]
-        silent = [one for one in silent if not one.used or self._is_idle(one)]
-        silent.sort(key=lambda one: (one.used, one.last_contact_s))
-        return next((one for one in silent if not self._owner.is_needed(one)), None)
-
-    def _is_idle(self, session: LiveSession) -> bool:
-        return self.silent_s(session) > IDLE_S
 
     @property
     def handlers(self) -> Handlers:
@@ -394,7 +325,7 @@ class Sessions:
             return  # closed by the same entry
         self._live[number] = self._unproxied[number] = LiveSession(record, self._clock(), awaited=False)
         self._by_secret[record.secret] = number
-        if (admitted := self._admitted.pop(record.secret, None)) is not None:
+        if (admitted := self._places.admitted.pop(record.secret, None)) is not None:
             self._live[number].permit = admitted.permit
         if item.op.wakes:
             self.dormant.remove(number)
@@ -527,7 +458,7 @@ class Sessions:
 
     def _is_waking(self, number: int) -> bool:
         record = self._record_of(number)
-        return record is not None and record.secret in self._opening
+        return record is not None and record.secret in self._places.opening
 
     def _is_overdue(self, session: LiveSession, since_s: float) -> bool:
         ttl_s, now_s = self.ttl_s, self._clock()
@@ -557,3 +488,81 @@ class Sessions:
         if session.awaited:
             session.awaited = session.is_vouched = False
             self._awaited -= 1
+
+
+class _Places:
+    """Keeps the sessions within their limits, and closes abandoned ones to make room. Its tables are by secret."""
+
+    def __init__(self, sessions: Sessions, owner: SessionOwner) -> None:
+        self._sessions = sessions
+        self._owner = owner
+        self.opening: Final[dict[bytes, asyncio.Future[None]]] = {}
+        self.admitted: Final[dict[bytes, Occupant]] = {}  # those of `opening` that are within their limits, and not open yet
+
+    @contextlib.asynccontextmanager
+    async def keeping(
+        self, secret: bytes, occupant: Occupant, limits: Sequence[SessionLimit], *, replaces: bool
+    ) -> AsyncIterator[None]:
+        """Keep a place for a session that is being opened. Raises AttachRefused if there is none."""
+        self.opening[secret] = done = asyncio.get_running_loop().create_future()
+        try:
+            while (abandoned := self._in_the_way(limits, replaces)) is not None:
+                _log.warning("closing an abandoned session, because its identity needs a new one", session=abandoned.id)
+                await self._sessions.close(abandoned, expired=True)
+            self.admitted[secret] = occupant
+            await self._make_room(replaces)
+            yield
+        finally:
+            del self.opening[secret]
+            self.admitted.pop(secret, None)
+            done.set_result(None)
+
+    def _in_the_way(self, limits: Sequence[SessionLimit], replaces: bool) -> LiveSession | None:
+        """An abandoned session that must be closed before one more fits. Raises AttachRefused if a limit has none."""
+        for most, counts, whose, parts in limits:
+            if len(self._sessions) + len(self.admitted) < most - (parts[0].reserve if parts else 0):
+                continue  # counting takes milliseconds with thousands of sessions
+            every = [(one, Occupant(one.identity, one.volume, one.permit)) for one in self._sessions if not one.closing]
+            counted = [pair for pair in (*every, *((None, one) for one in self.admitted.values())) if counts(pair[1])]
+            free = most - len(counted)
+            for part in parts:
+                own = [session for session, occupant in counted if part.counts(occupant)] if free <= part.reserve else []
+                if part.reserve and not leaves_reserve(len(own), free, part.reserve):
+                    why = f"{part.whose} has {len(own)} of the {most} sessions of {whose}, whose other tokens need the rest"
+                    return self._replaceable(own, why, replaces)
+            if free <= 0:
+                own = [session for session, _ in counted]
+                return self._replaceable(own, f"{whose} has reached its limit of {most} sessions", replaces)
+        return None
+
+    def _replaceable(self, own: list[LiveSession | None], why: str, replaces: bool) -> LiveSession:
+        """An abandoned one of these sessions; None stands for one that is being opened. Raises AttachRefused."""
+        opened = [one for one in own if one is not None]
+        abandoned = [one for one in opened if one.stream is None and not one.is_vouched and self._is_idle(one)]
+        if replaces and abandoned:
+            return min(abandoned, key=lambda one: (self._owner.is_needed(one), one.last_contact_s))
+        detail = (
+            f"{why}, and each mount, clone and compact takes one; end one, wait {IDLE_S:g} s if one has crashed, "
+            "or ask an administrator to repeat the grant's `keelfs grant add` with a higher --sessions"
+        )
+        raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
+
+    async def _make_room(self, replaces: bool) -> None:
+        """Close abandoned sessions while there are too many. Raises AttachRefused when none can be closed."""
+        while len(self._sessions) + len(self.opening) > self._sessions.sessions_max:
+            gone = self._dispensable() if replaces else None
+            if gone is None:
+                detail = f"{self._sessions.sessions_max} sessions are open, which is the limit"
+                raise AttachRefused(Ending(End.RESOURCE_EXHAUSTED, "too-many-sessions", detail))
+            _log.warning("closing an abandoned session, because too many are open", session=gone.id, client=gone.client)
+            await self._sessions.close(gone, expired=True)
+
+    def _dispensable(self) -> LiveSession | None:
+        """The session that has been silent longest and is not needed. Sessions whose open files are unknown are excluded."""
+        silent = [one for one in self._sessions if one.stream is None and not one.is_unlisted and not one.closing]
+        silent = [one for one in silent if not one.used or self._is_idle(one)]
+        silent.sort(key=lambda one: (one.used, one.last_contact_s))
+        return next((one for one in silent if not self._owner.is_needed(one)), None)
+
+    def _is_idle(self, session: LiveSession) -> bool:
+        return self._sessions.silent_s(session) > IDLE_S

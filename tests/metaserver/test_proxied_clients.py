@@ -317,7 +317,7 @@ async def test_a_mount_keeps_its_session_while_it_waits_for_its_turn_after_a_fai
         await until(lambda: session.is_vouched, "the proxy to vouch")
         session.last_contact_s -= 2 * IDLE_S
         with pytest.raises(AttachRefused, match="at its limit"):  # a new mount must not take its place
-            other.server.leader_state.sessions._replaceable([session], "at its limit", True)  # noqa: SLF001
+            other.server.leader_state.sessions._places._replaceable([session], "at its limit", True)  # noqa: SLF001
 
 
 async def test_the_mounts_of_a_silent_proxy_get_a_whole_time_to_live(site: Site) -> None:
