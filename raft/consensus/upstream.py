@@ -1,7 +1,7 @@
 """pysyncobj's SyncObj as a safe base class: readable names for its state, and its unsafe methods replaced or disabled.
 
-pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, the set of connected
-nodes, and the log that stores them. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
+pysyncobj 0.3.17 provides the frame of a Raft node: roles, term and vote, commit and apply positions, and the set of connected
+nodes. Its log is not used. Its message handling, ticks, dumps, command queue and pickles lose or falsely acknowledge
 writes (docs/internals/raft.md lists how). elections.py, replication.py and node.py replace all of them, and every other path
 into the old code ends in `_shut`. tests/raft/upstream_methods.py lists every upstream method that is replaced, disabled, or
 used although it is private, with the hash of its source. So an upgrade cannot silently change a part that we rely on.
@@ -68,9 +68,8 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         conf = SyncObjConf(autoTick=False, appendEntriesUseBatch=True, commandsQueueSize=1)
         super().__init__(Node(name), [], conf, transport=CallbackTransport(send))
         self._poller = None  # frees its descriptor: nothing is polled here
-        self._SyncObj__raftLog = raft_log
-        self._SyncObj__raftCurrentTerm = raft_log.getCurrentTerm()
-        self._SyncObj__votedForNodeId = raft_log.getVotedForNodeId()
+        self._SyncObj__raftCurrentTerm = raft_log.term
+        self._SyncObj__votedForNodeId = raft_log.voted_for or None
         self._SyncObj__raftCommitIndex = commit_index
         self._SyncObj__raftLastApplied = commit_index
         self._nodes: dict[str, Node] = {}

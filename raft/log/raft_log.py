@@ -1,4 +1,4 @@
-"""The durable data of a cluster node: log, term and vote, membership. Also implements pysyncobj's Journal.
+"""The durable data of a cluster node: log, term and vote, membership.
 
 Built on the write-ahead log (wal.py), the hard state (hard_state.py) and the base file (base.py). Used by one thread. Rules:
 - The node tells others only what a power loss cannot undo: `save_vote` is durable on return, entries are durable after `sync`.
@@ -19,9 +19,6 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import overload
-
-from pysyncobj.journal import Journal as PySyncObjJournal
 
 from keelfs.base.log import get_logger
 from keelfs.raft import membership as members
@@ -31,7 +28,7 @@ from keelfs.raft.log.disk import Disk, RealDisk
 from keelfs.raft.log.hard_state import HardState, HardStateFile
 from keelfs.raft.log.identity import NodeIdentity, load_identity
 from keelfs.raft.log.matching import FoundFiles, match
-from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, LogEntry
+from keelfs.raft.log.record import MEMBERSHIP, LogEntry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.spares import Housekeeper
 from keelfs.raft.log.tail import Tail
@@ -40,9 +37,6 @@ from keelfs.raft.log.wal import Wal, WalOptions
 from keelfs.raft.membership import Membership
 
 WAL_NAME = "wal"
-#: The first byte of pysyncobj's commands; 4 is ours. Its version command (3) is not used here.
-_COMMAND_OF_KIND = {DATA: b"\0", NOOP: b"\1", MEMBERSHIP: b"\2", MARKER: b"\4"}
-_KIND_OF_COMMAND = {command[0]: kind for kind, command in _COMMAND_OF_KIND.items()}
 
 log = get_logger(__name__)
 
@@ -54,7 +48,7 @@ class RaftLogOptions:
     retain_bytes: int = 128 << 20  # entries kept in the log although the state holds them
 
 
-class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
+class RaftLog:
     """A node's log. Invariant: base_index <= durable_index <= last_index.
 
     base_index      the entry before the first. It is committed, and the state holds it durably. It only grows
@@ -237,9 +231,6 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         """See Wal.space_low: refuse operations that do not free space."""
         return self._wal.space_low
 
-    def reserve(self) -> None:
-        self._wal.reserve()
-
     def append(self, entries: Sequence[LogEntry]) -> None:
         """Append entries that continue the log, all or none; `sync` makes them durable. Raises Refused, Stopped.
 
@@ -382,72 +373,6 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         assert self.base_index <= self.durable_index <= self._last == self._wal.last_index
         assert self._tail.first <= self._last + 1, "the tail has no gap before the next entry"
         assert self.base_term <= self.last_term <= self.term
-
-    # -- pysyncobj's interface -----------------------------------------------------------------------------------------------
-    # Positions count from the base, which appears first as a no-op, so that the log is never empty. Commands are bytes that
-    # begin with their type.
-
-    def __len__(self) -> int:
-        return self._last - self.base_index + 1
-
-    @overload
-    def __getitem__(self, item: int) -> tuple[bytes, int, int]: ...
-    @overload
-    def __getitem__(self, item: slice) -> list[tuple[bytes, int, int]]: ...
-    def __getitem__(self, item: int | slice) -> tuple[bytes, int, int] | list[tuple[bytes, int, int]]:
-        places = range(len(self))[item]
-        if isinstance(places, int):
-            return self._item(places)
-        return [self._item(place) for place in places]
-
-    def _item(self, place: int) -> tuple[bytes, int, int]:
-        index = self.base_index + place
-        if not place:
-            return _COMMAND_OF_KIND[NOOP], index, self.base_term
-        (entry,) = self.entries(index, 0, index)
-        return _COMMAND_OF_KIND[entry.kind] + entry.payload, index, entry.term
-
-    def add(self, command: bytes, idx: int, term: int) -> None:
-        """Like `append`: not durable before `sync`."""
-        kind = _KIND_OF_COMMAND.get(command[0]) if command else None
-        if kind is None:
-            raise ValueError(f"no command of pysyncobj's that has a place in the log: {command[:16]!r}")
-        self.append((LogEntry(idx, term, command[1:], kind),))
-
-    def clear(self) -> None:
-        """Remove all entries after the base. The base itself can only be replaced: see `reset`."""
-        self.truncate_after(self.base_index)
-
-    def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Remove the entries from this position on; it must be after the base."""
-        self.truncate_after(self.base_index + entryFrom - 1)
-
-    def deleteEntriesTo(self, entryTo: int) -> None:
-        """Allow removal of the entries before this position; the log may keep some."""
-        self.trim(self.base_index + entryTo)
-
-    def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Does nothing: after a crash the log may end before this index, so acknowledging up to it is wrong (hazard E9)."""
-
-    def getRaftCommitIndex(self) -> int:
-        """The base: the only index that is certainly committed without asking other nodes."""
-        return self.base_index
-
-    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
-        self.save_vote(term, votedForNodeId or "")
-
-    def getCurrentTerm(self) -> int:
-        return self.term
-
-    def getVotedForNodeId(self) -> str | None:
-        return self.voted_for or None
-
-    def onOneSecondTimer(self) -> None:
-        if self.space_low:
-            self.reserve()
-
-    def _destroy(self) -> None:
-        self.close()
 
 
 def _terms(wal: Wal, directory: str) -> TermIndex:

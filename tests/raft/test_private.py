@@ -17,20 +17,18 @@ import pysyncobj.transport
 import pytest
 from node_harness import Lab, leading
 from pysyncobj import SyncObj
-from pysyncobj.journal import Journal as UpstreamJournal
 from pysyncobj.transport import Transport
 
 from keelfs.raft import membership as members
 from keelfs.raft.consensus.messages import Append
 from keelfs.raft.consensus.node import RaftNode
 from keelfs.raft.consensus.upstream import CANDIDATE, FOLLOWER, LEADER, CallbackTransport, Upstream
-from keelfs.raft.log.raft_log import RaftLog
 from keelfs.raft.log.wal import PAYLOAD_MAX
 from tests.raft.upstream_methods import FIELDS, HARMLESS, PRIVATE, VERSION, Private, table
 
 ROOT = Path(__file__).resolve().parents[2]
-CLASSES = {"SyncObj": SyncObj, "Journal": UpstreamJournal, "Transport": Transport}
-OURS = {"SyncObj": Upstream, "Journal": RaftLog, "Transport": CallbackTransport}
+CLASSES = {"SyncObj": SyncObj, "Transport": Transport}
+OURS = {"SyncObj": Upstream, "Transport": CallbackTransport}
 OF_CLASS = {name: [row for row in PRIVATE if row.name.startswith(f"{name}.")] for name in CLASSES}
 
 
@@ -72,12 +70,6 @@ def test_every_method_of_syncobj_is_accounted_for() -> None:
     rows = {row.attribute for row in OF_CLASS["SyncObj"]}
     assert not rows & HARMLESS
     assert methods(SyncObj) == rows | HARMLESS
-
-
-def test_every_method_of_the_raft_log_is_replaced() -> None:
-    rows = {row.attribute: row.use for row in OF_CLASS["Journal"]}
-    assert rows == dict.fromkeys(methods(UpstreamJournal), "replaced")
-    assert rows.keys() <= vars(RaftLog).keys()
 
 
 def test_rows_and_overrides_are_the_same() -> None:

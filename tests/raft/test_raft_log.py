@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 from faulty_disk import Fault, FaultyDisk, InlineHousekeeper
-from pysyncobj.syncobj import _COMMAND_TYPE
 from raft_log_harness import (
     DIRECTORY,
     IDENTITY,
@@ -30,11 +29,11 @@ from raft_log_harness import (
 from keelfs.raft.errors import LogCorrupt, Refused, Stopped
 from keelfs.raft.log.base import BaseFile
 from keelfs.raft.log.identity import create
-from keelfs.raft.log.raft_log import _COMMAND_OF_KIND, RaftLog
-from keelfs.raft.log.record import DATA, MARKER, MEMBERSHIP, NOOP, LogEntry
+from keelfs.raft.log.raft_log import RaftLog
+from keelfs.raft.log.record import MARKER, MEMBERSHIP, NOOP, LogEntry
 from keelfs.raft.log.reserve import Reserve
 from keelfs.raft.log.wal import Wal
-from keelfs.raft.membership import Membership, encode
+from keelfs.raft.membership import Membership
 
 
 def with_term(disk: FaultyDisk, term: int = 1) -> RaftLog:
@@ -570,64 +569,6 @@ def test_power_may_fail_at_any_change_while_a_conflict_is_cut() -> None:
         assert contents(raft_log) == before[: raft_log.last_index], what
         assert raft_log.membership == (membership("n2", index=9) if raft_log.last_index == 10 else membership("n1", index=1))
     assert lengths == {4, 10}
-
-
-# -- pysyncobj ---------------------------------------------------------------------------------------------------------------
-
-
-def test_commands_begin_with_the_types_of_pysyncobj() -> None:
-    assert _COMMAND_OF_KIND[DATA][0] == _COMMAND_TYPE.REGULAR
-    assert _COMMAND_OF_KIND[NOOP][0] == _COMMAND_TYPE.NO_OP
-    assert _COMMAND_OF_KIND[MEMBERSHIP][0] == _COMMAND_TYPE.MEMBERSHIP
-    known = {value for name, value in vars(_COMMAND_TYPE).items() if not name.startswith("_")}
-    assert _COMMAND_OF_KIND[MARKER][0] not in known
-
-
-def test_pysyncobj_sees_the_base_as_the_first_item() -> None:
-    raft_log = with_term(FaultyDisk(), 2)
-    assert len(raft_log) == 1
-    assert raft_log[0] == raft_log[-1] == (b"\1", 0, 0)
-    change_1 = change(4, 2, "n1")
-    for command, index in ((b"\0one", 1), (b"\1", 2), (b"\4mark", 3), (b"\2" + change_1.payload, 4)):
-        raft_log.add(command, index, 2)
-    assert raft_log.dirty
-    raft_log.sync()
-    assert len(raft_log) == 5
-    assert raft_log[1] == (b"\0one", 1, 2)
-    assert raft_log[1:] == [raft_log[1], (b"\1", 2, 2), (b"\4mark", 3, 2), (b"\2" + change_1.payload, 4, 2)]
-    assert raft_log[-1][1] == 4
-    assert raft_log.membership.index == 4
-    assert encode(raft_log.membership) == change_1.payload
-    with pytest.raises(IndexError):
-        raft_log[5]
-    raft_log.deleteEntriesFrom(3)
-    assert raft_log.last_index == 2
-    with pytest.raises(ValueError, match="cannot cut"):
-        raft_log.deleteEntriesFrom(0)
-    raft_log.clear()
-    assert (len(raft_log), raft_log[0]) == (1, (b"\1", 0, 0))
-    for command in (b"", b"\3version", b"\x80pickle"):
-        with pytest.raises(ValueError, match="no command"):
-            raft_log.add(command, 1, 2)
-
-
-def test_pysyncobj_positions_follow_the_base() -> None:
-    raft_log = trimmed(FaultyDisk())
-    base = raft_log.base_index
-    assert raft_log[0] == (b"\1", base, 2)
-    assert raft_log[1][1] == base + 1
-    raft_log.deleteEntriesTo(25 - base)
-    assert base < raft_log.base_index <= 25
-    assert raft_log[0][1] == raft_log.base_index == raft_log.getRaftCommitIndex()
-    assert len(raft_log) == 31 - raft_log.base_index
-    raft_log.setCurrentTerm(3, None)
-    assert (raft_log.getCurrentTerm(), raft_log.getVotedForNodeId()) == (3, None)
-    raft_log.setCurrentTerm(3, "n1")
-    assert raft_log.getVotedForNodeId() == "n1"
-    raft_log.onOneSecondTimer()
-    raft_log._destroy()
-    with pytest.raises(Stopped):
-        raft_log.sync()
 
 
 def test_members_are_named_by_their_seat() -> None:

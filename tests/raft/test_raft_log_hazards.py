@@ -196,22 +196,6 @@ def test_e8_a_lost_or_damaged_vote_keeps_the_node_down(damage: str) -> None:
         opened(disk, 20)
 
 
-def test_e9_no_commit_index_is_believed_beyond_what_the_log_has() -> None:
-    """Stock: a commit index of 100 beside a log of 3 makes a new leader acknowledge without any replication."""
-    disk = FaultyDisk()
-    raft_log = node(disk, 10)
-    raft_log.setRaftCommitIndex(100)
-    raft_log.onOneSecondTimer()
-    assert raft_log.getRaftCommitIndex() == 0
-    raft_log.close()
-    raft_log = opened(disk, 3)
-    assert raft_log.getRaftCommitIndex() == 0
-    raft_log.trim(10)
-    assert raft_log.getRaftCommitIndex() == raft_log.base_index == 5
-    raft_log.reset(50, 2, membership("n1", index=3))
-    assert raft_log.getRaftCommitIndex() == 50
-
-
 def test_e9_entries_that_are_not_durable_are_not_counted() -> None:
     disk = FaultyDisk()
     raft_log = node(disk, 10)

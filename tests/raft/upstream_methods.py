@@ -20,7 +20,7 @@ VERSION: Final = "0.3.17"
 
 
 class Private(NamedTuple):
-    """One method of upstream's class `SyncObj`, `Journal` or `Transport`."""
+    """One method of upstream's class `SyncObj` or `Transport`."""
 
     name: str  # Class.method; a name with two underscores is private to the class, `_Class__method` outside of it
     use: str  # "kept", "replaced" or "shut"
@@ -42,7 +42,6 @@ class Private(NamedTuple):
 
 
 _FILES: Final = {
-    "RaftLog": "raft/log/raft_log.py",
     "CallbackTransport": "raft/consensus/upstream.py",
     "RaftNode": "raft/consensus/node.py",
     "Replication": "raft/consensus/replication.py",
@@ -109,19 +108,6 @@ PRIVATE: Final = (
     Private("SyncObj.__getCurrentLogIndex", "shut", "Upstream._shut", (), "5.3", "e5af22ca246686bd"),
     Private("SyncObj.__getPrevLogIndexTerm", "shut", "Upstream._shut", ("E3",), "5.3", "6766914806ae2311"),
     Private("SyncObj.__getEntries", "shut", "Upstream._shut", ("E3",), "5.3", "e29c4b33293b2101"),
-    Private("Journal.add", "replaced", "RaftLog.add", ("E7", "E17"), "5.3", "0e090e17aaad526e"),
-    Private("Journal.clear", "replaced", "RaftLog.clear", ("E5", "E6"), "5.3", "413a15e034910581"),
-    Private("Journal.deleteEntriesFrom", "replaced", "RaftLog.deleteEntriesFrom", ("E3",), "5.3", "3f73744e16794746"),
-    Private("Journal.deleteEntriesTo", "replaced", "RaftLog.deleteEntriesTo", ("E4", "E6"), "7", "e054666eb7665bd9"),
-    Private("Journal.__getitem__", "replaced", "RaftLog.__getitem__", (), "", "60c44df67230e43f"),
-    Private("Journal.__len__", "replaced", "RaftLog.__len__", (), "", "b158b0447907ce71"),
-    Private("Journal._destroy", "replaced", "RaftLog._destroy", ("E7",), "", "79e3e2aaa8b68cf8"),
-    Private("Journal.setRaftCommitIndex", "replaced", "RaftLog.setRaftCommitIndex", ("E9",), "figure 2", "b485d5e36b8c6dd8"),
-    Private("Journal.getRaftCommitIndex", "replaced", "RaftLog.getRaftCommitIndex", ("E9",), "figure 2", "0310574c19f07eb5"),
-    Private("Journal.setCurrentTerm", "replaced", "RaftLog.setCurrentTerm", ("E8",), "figure 2", "58e76658fc5b2b02"),
-    Private("Journal.getCurrentTerm", "replaced", "RaftLog.getCurrentTerm", ("E8",), "figure 2", "12b7374edf03a519"),
-    Private("Journal.getVotedForNodeId", "replaced", "RaftLog.getVotedForNodeId", ("E8",), "figure 2", "3e9167db2b79ddef"),
-    Private("Journal.onOneSecondTimer", "replaced", "RaftLog.onOneSecondTimer", ("E9",), "", "956d7004c2a7813e"),
     Private("Transport.__init__", "kept", "CallbackTransport.__init__", (), "", "f9672d42247cf45e"),
     Private("Transport.setOnMessageReceivedCallback", "kept", "CallbackTransport.__init__", (), "", "0ebce7aacf0b7beb"),
     Private("Transport.setOnNodeConnectedCallback", "kept", "CallbackTransport.__init__", (), "", "906d4bea2cc57b0c"),
@@ -145,7 +131,6 @@ FIELDS: Final = frozenset(
         "__raftCommitIndex",
         "__raftCurrentTerm",
         "__raftLastApplied",
-        "__raftLog",
         "__raftState",
         "__votedForNodeId",
     }
