@@ -72,6 +72,23 @@ async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):
                 await equal(again, copy)
 
 
+async def test_a_mirror_forgets_reaped_orphans_and_leaves_changes_of_volumes_to_its_source(tmp_path):
+    async with serving(tmp_path / "home") as source:
+        await source.make_volume("bare", trash_days=0)
+        peer = await source.peer(volume="bare")
+        copied(source, tmp_path / "away")
+        async with serving(tmp_path / "away", volume=False) as copy, copy.admin_stub() as stub:
+            await peer.create(b"open")
+            await peer.unlink(b"open")
+            await equal(source, copy)
+            assert (await stub.Status(admin_pb2.StatusRequest())).orphans == 1
+            await source.server.leader_state.sessions.close(next(iter(source.server.leader_state.sessions)), expired=False)
+            await until(lambda: not list(reads.orphans(copy.server.store)))
+            assert (await stub.Status(admin_pb2.StatusRequest())).orphans == 0
+            with pytest.raises(grpc.aio.AioRpcError, match="ask the cluster that owns the data"):
+                await stub.DestroyVolume(admin_pb2.DestroyVolumeRequest(name="bare", force=True))
+
+
 async def test_mirrors_copy_a_quarantine_and_its_repair(tmp_path, monkeypatch):
     create = machine.OPS[ops.Create]
 
