@@ -19,14 +19,16 @@ from keelfs.core.cluster import catalog, moves
 from keelfs.core.cluster.catalog import FIRST
 from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.inode.junctions import AtJunction
-from keelfs.core.model import Volume
+from keelfs.core.model import Inode, Volume
 from keelfs.metaserver.access.policy import Denied
 from keelfs.metaserver.admin.call import Call
+from keelfs.metaserver.admin.tenant import GrantScope
 from keelfs.metaserver.errors import AdminError
 from keelfs.metaserver.groups import addresses, referrals
 from keelfs.metaserver.groups.original import Original
 from keelfs.metaserver.leader.leader_state import LeaderState
 from keelfs.metaserver.leader.leadership import Leadership
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.replica.read_barrier import NoQuorum
 from keelfs.metaserver.replica.writes import VolumeFrozen
 from keelfs.metaserver.resources import ServerResources
@@ -79,11 +81,18 @@ class AdminPortService:
         leader = self._leadership.leader
         return leader.admin if leader is not None else ""
 
-    def _leader_state(self) -> LeaderState:
+    def _leader_state(self) -> LeaderState | MirrorState:
         """The leader's state. Raises AdminError on other nodes."""
         leader_state = self._leadership.leader_state
         if leader_state is None:
             raise not_leader(self.leader_admin())
+        return leader_state
+
+    def _owner_state(self) -> LeaderState:
+        """The leader's state, for calls that a mirror leaves to its source. Raises AdminError there, and on other nodes."""
+        if isinstance(leader_state := self._leader_state(), MirrorState):
+            why = f"this is a mirror of {leader_state.source.source}; ask the cluster that owns the data"
+            raise AdminError(errno.EROFS, "mirror", why)
         return leader_state
 
     def _original(self) -> Original:
@@ -114,6 +123,28 @@ class AdminPortService:
         except FsError as error:
             why = f"there is no volume {name[:80]!r} here; `keelfs volume list` shows the volumes"
             raise AdminError(errno.ENOENT, "no-volume", why) from error
+
+    def _seen(
+        self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest, call: Call
+    ) -> tuple[Inode, GrantScope | None]:
+        """The inode that a request names and, for a tenant, the grant that shows it."""
+        if call.tenant is None:
+            return self._inode(request), None
+        return call.tenant.find(request.volume, request.path, request.ino)
+
+    def _inode(self, request: admin_pb2.InodeInfoRequest | admin_pb2.SummaryRequest) -> Inode:
+        if len(request.path) > wire.PATH_BYTES_MAX:
+            raise AdminError(errno.ENAMETOOLONG, "bad-path", f"the path is longer than {wire.PATH_BYTES_MAX} bytes")
+        if request.ino:
+            volume = self._find(request.volume).id if request.volume else 0
+            inode = reads.getattr(self._txn, request.ino)
+            if volume not in (0, inode.volume):
+                message = f"inode {request.ino} is not in volume {request.volume!r}"
+                raise AdminError(errno.ENOENT, "other-volume", message)
+            return inode
+        root = self._find(request.volume).root
+        path = request.path.strip(b"/")
+        return reads.at_path(self._txn, root, path)
 
     async def _reported(self, volume: str = "", call: Call | None = None) -> None:
         """Like `_current`, and with what mounts have answered under leases: in one volume, or in all. With a tenant's `call`,

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 from keelfs.base.errors import ClientError
+from keelfs.base.events import News
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import in_daemon_thread
 from keelfs.core import entry as ops
@@ -72,9 +73,8 @@ class _Outdated(MetaserverError):
 
 
 class _End(NamedTuple):
-    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_complete`: False if
-    something behind this point cannot be read; if the base was written to another address, so that this may be a partial
-    copy; or if the cluster had left this store."""
+    """Where the newest timeline that has a base ends in the store. `log_bytes`: as in Timeline. `is_last`: the store has no
+    later base or segment, which would be one that cannot be read."""
 
     base: Base
     about: changelog_pb2.ArchivedBase
@@ -82,7 +82,7 @@ class _End(NamedTuple):
     next_slice: int
     time_s: float
     log_bytes: int
-    is_complete: bool
+    is_last: bool
 
 
 @dataclass(slots=True)
@@ -105,14 +105,13 @@ class Timeline:
 
 class Archiver:
     """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. Indexes are those of the log. `owns_data`: false at a mirror, and at a cluster that a mirror has replaced."""
+    has failed. Indexes are those of the log."""
 
-    def __init__(self, resources: ServerResources, owns_data: Callable[[], bool]) -> None:
+    def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
         self._txn = resources.store
         self._clock = resources.clock
-        self.owns_data: Final = owns_data
-        self._news = asyncio.Event()  # of anything that `until` may wait for; never stays set
+        self._news = News()
         self._settings = BackupSettings()  # those of `timeline`
         self._needed = resources.last_record()  # the newest record that a restore needs
         self._archived = self._archived_ns = -1  # the archive has all records up to this index, and up to this steady time
@@ -131,6 +130,10 @@ class Archiver:
     @property
     def error(self) -> str:
         return self._log_error or self._base_error
+
+    def owns_data(self) -> bool:
+        """False once a mirror has replaced this cluster."""
+        return succession.fence(self._txn) is None
 
     @property
     def is_on(self) -> bool:
@@ -163,7 +166,7 @@ class Archiver:
         was_current, self._needed = self._needed <= self._archived, self._txn.index_applied
         if was_current:
             self._behind_since_s = self._clock()
-            self._tell()
+            self._news.tell()
 
     def on_settings(self, _item: Item, _: Result) -> None:
         """Leave the archive at once if the settings name another one."""
@@ -171,27 +174,27 @@ class Archiver:
             self._leave()
             self._log_error = self._base_error = ""
             self._behind_since_s = self._clock()
-        self._tell()
+        self._news.tell()
 
     def on_damage(self, index: int) -> None:
         """Begin a timeline whose base includes this entry."""
         self._damaged = index
         self._leave()
-        self._tell()
+        self._news.tell()
 
     def want_base(self) -> None:
         """Write a new base, which makes the latest state independent of whatever is damaged in the store."""
         self._wants_base = True
-        self._tell()
+        self._news.tell()
 
     async def flush(self, limit_s: float | None = None) -> Timeline:
         """Wait until the archive has all changes so far. Raises FsError if it fails or takes longer than `limit_s`."""
         wanted = self._flushed = self._needed
         failures = self._failures
-        self._tell()
-        await self._until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
+        self._news.tell()
+        await self._news.until(lambda: self._archived >= wanted or self._failures > failures or not self.is_on, limit_s)
         if not self.owns_data():
-            raise FsError(errno.EROFS, "this cluster is a mirror, or was replaced by one; ask the cluster that owns the data")
+            raise FsError(errno.EROFS, "this cluster was replaced by a mirror; ask the cluster that owns the data")
         if not self.is_on:
             raise FsError(errno.EOPNOTSUPP, f"this cluster makes no backups; set them up with {_SET_UP}")
         if self._archived < wanted or self.timeline is None:
@@ -203,7 +206,7 @@ class Archiver:
     async def run(self) -> None:
         """Archive the changelog until cancelled."""
         while True:
-            await self._until(lambda: self.is_on)
+            await self._news.until(lambda: self.is_on)
             try:
                 await self._follow(backups.settings(self._txn) or BackupSettings())
             except _Outdated:
@@ -212,8 +215,8 @@ class Archiver:
                 if str(error) != self._log_error:
                     _log.error("the metadata cannot be backed up; retrying", why=str(error))
                 self._log_error, self._failures = str(error), self._failures + 1
-                self._tell()
-                await self._until(lambda: not self._log_error, INTERVAL_S)
+                self._news.tell()
+                await self._news.until(lambda: not self._log_error, INTERVAL_S)
 
     async def _follow(self, settings: BackupSettings) -> None:
         """Archive until the settings change."""
@@ -222,7 +225,7 @@ class Archiver:
             raise MetaserverError("the leader keeps no changelog; start it without --changelog-size 0")
         timeline = await self._open(settings, changelog)
         checked_s = self._clock()
-        while self.is_on and backups.settings(self._txn) == settings and timeline.base.at >= self._damaged:
+        while self.is_on and backups.settings(self._txn) == settings and not self._is_before_damage(timeline.base):
             self._settings, self.timeline, began_s = settings, timeline, self._clock()
             if began_s - checked_s >= CHECK_S:
                 await in_thread(timeline.require_own)
@@ -230,8 +233,8 @@ class Archiver:
             if self._needed > self._archived or self._log_error:
                 await self._upload(timeline, changelog)
                 pause_s = began_s + INTERVAL_S - self._clock()
-                await self._until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
-            await self._until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
+                await self._news.until(lambda: self.timeline is None or self._flushed > self._archived, pause_s)
+            await self._news.until(lambda: self.timeline is None or self._needed > self._archived, CHECK_S)
             if self.timeline is not timeline:
                 return
 
@@ -241,7 +244,7 @@ class Archiver:
         while timeline.end.index < wanted:
             segment, end, size = changelog_pb2.ArchivedSegment(), timeline.end, 0
             while size < OBJECT_BYTES and end.index < wanted and (piece := await changelog.read(*end)) is not None:
-                if timeline.base.at < self._damaged:
+                if self._is_before_damage(timeline.base):
                     return
                 segment.batches.add(records=piece.records, deflated=piece.deflated, size=piece.size, last=piece.last.index)
                 end, size = piece.last, size + len(piece.records)
@@ -257,7 +260,12 @@ class Archiver:
             # Later entries may have the same time as the last one here.
             self._archived, self._archived_ns, self._behind_since_s = max(wanted, timeline.end.index), wanted_ns - 1, began_s
             self._log_error = ""
-            self._tell()
+            self._news.tell()
+
+    def _is_before_damage(self, base: Base) -> bool:
+        """Whether an entry after this base has met damage, so that its timeline must get no more records. Ask again after each
+        wait: `on_damage` leaves only `self.timeline`, and not one that is being opened or begun."""
+        return base.at < self._damaged
 
     def _require_current(self, archive: Archive) -> None:
         """The state and its log may have a new recovery key by now, which must not get into a former archive."""
@@ -273,11 +281,12 @@ class Archiver:
             self._leave()
             raise
         end = await in_thread(_find_end, archive, self._resources.config.group)
+        is_intact = end is not None and end.is_last and await in_thread(_is_in_place, archive, end)
         await self._resources.replicator.read_barrier()  # a deposed leader would take its successor's log for another history
         if end is not None:
             is_own = is_timeline_of(end.base.timeline, self._resources.cluster_id())
             history = await _compare(changelog, end.point)
-            is_usable = end.is_complete and end.base.timeline == newest and end.base.at >= self._damaged
+            is_usable = is_intact and end.base.timeline == newest and not self._is_before_damage(end.base)
             if history is _History.HAS_IT and is_own and is_usable and await _can_replay(changelog, end.point):
                 self._own_timeline = archive.id, newest
                 return Timeline(archive, end.base, end.about.stored_bytes, end.log_bytes, end.point)
@@ -338,7 +347,9 @@ class Archiver:
     async def renew_bases(self) -> None:
         """Upload a new base whenever one is due, and delete what no backup needs then, until cancelled."""
         while True:
-            await self._until(lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due()))
+            await self._news.until(
+                lambda: self.timeline is not None and self.is_on and (self._wants_pruning or self._is_base_due())
+            )
             timeline = self.timeline
             assert timeline is not None
             try:
@@ -353,7 +364,7 @@ class Archiver:
             except FAILURES as error:
                 self._base_error = f"the bases cannot be renewed: {error}" if self.timeline is timeline else ""
                 _log.warning("the bases of the backups cannot be renewed; retrying", why=str(error))
-                await self._until(lambda: not self._base_error, CHECK_S)
+                await self._news.until(lambda: not self._base_error, CHECK_S)
                 await asyncio.sleep(INTERVAL_S)
 
     def _is_base_due(self) -> bool:
@@ -388,18 +399,6 @@ class Archiver:
             finally:
                 if not writing.cancel() and not writing.cancelled():
                     writing.exception()  # another error may have ended the context
-
-    # --- waiting ---
-
-    def _tell(self) -> None:
-        self._news.set()
-        self._news.clear()
-
-    async def _until(self, is_done: Callable[[], bool], limit_s: float | None = None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit_s):
-                while not is_done():
-                    await self._news.wait()
 
 
 def _is_idle(item: Item) -> bool:
@@ -474,6 +473,12 @@ def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch
         return False
 
 
+def _is_in_place(archive: Archive, end: _End) -> bool:
+    """Whether this is the store that the timeline was written to. At another address it may be a partial copy, and a store
+    that the cluster has left lacks what came later."""
+    return end.about.store == archive.store.url and not archive.ending()
+
+
 def _find_end(archive: Archive, group: int) -> _End | None:
     """None if the group has no base that can be read."""
     bases = archive.bases(group)
@@ -485,17 +490,16 @@ def _find_end(archive: Archive, group: int) -> _End | None:
 
 def _end_after(archive: Archive, base: Base, *, is_newest: bool) -> _End:
     about = archive.describe_base(base)
-    is_complete = is_newest and about.store == archive.store.url and not archive.ending()
     listed = [one for one in archive.segments(base.group, base) if one.timeline == base.timeline]
     segments = chain(base.at, listed)
     size = sum([max(one.stored.size, retention.SEGMENT_BYTES_MIN) for one in segments])
     for one in reversed(segments):
         with contextlib.suppress(ArchiveDamaged):
             [last] = archive.read_segments([one])
-            is_complete &= one.last == max([other.last for other in listed])
-            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_complete)
+            is_last = is_newest and one.last == max([other.last for other in listed])
+            return _End(base, about, Point(one.last, last.digest), last.next_slice, one.stored.modified_s, size, is_last)
     return _End(
-        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_complete and not listed
+        base, about, Point(base.at, about.digest), about.next_slice, about.created_ns / 1e9, 0, is_newest and not listed
     )
 
 

@@ -8,14 +8,12 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final, Protocol
 
-from keelfs.core import machine, quarantine, reads, volumes
+from keelfs.core import machine, quarantine, reads
 from keelfs.core.cluster import catalog, moves
 from keelfs.core.entry import Reap
-from keelfs.core.errors import CorruptState, FsError
 from keelfs.core.reads import PendingDeletion
 from keelfs.metaserver.background import recharger
 from keelfs.metaserver.background.clones import Clones
-from keelfs.metaserver.background.limit_survey import LimitSurvey
 from keelfs.metaserver.background.orphans import Orphans
 from keelfs.metaserver.background.schedules import Schedules
 from keelfs.metaserver.background.sweeper import Sweeper
@@ -64,24 +62,14 @@ class BackgroundWork:
         self._stores = stores
         self._backups = backups
         self._leader = leader
-        self._in_grace: set[int] = set()  # volumes that have arrived, and whose open files are not known yet
-        self.orphans: Final = Orphans(writes, tables.open_files.held, self._orphan_of)
-        self.sweeper: Final = Sweeper(
-            store, writes, tables.open_files, pace=resources.pressure.wait_for_capacity, may_remove=self._may_remove
-        )
+        self.orphans: Final = Orphans(store, writes, tables.open_files)
+        self.sweeper: Final = Sweeper(store, writes, tables.open_files, self.orphans, resources.pressure)
         self.deletes: Final = Deletes(self, resources.clock, delay_s=resources.config.delete_delay_s)
         self.task_snapshots: Final = TaskSnapshots(store, writes)
         self.clones: Final = Clones(store, writes, self.task_snapshots, resources.on_fatal)
-        self.limit_survey: Final = LimitSurvey(store, resources.time.steady_ns, tables.reservations)
-        self.schedules: Final = Schedules(store, writes, leases, resources.time.wall_ns)
+        self.schedules: Final = Schedules(store, writes, leases, resources.time)
 
-    def start(self, tasks: LeaderTasks) -> None:
-        """Start the tasks that only read the state."""
-        tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
-        tasks.start("limit survey", self.limit_survey.run)
-
-    def start_writers(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
-        """Start the tasks that change the state. A mirror leaves these to its source."""
+    def start(self, tasks: LeaderTasks, objects: ObjectRequests) -> None:
         store, writes = self._resources.store, self._writes
         if (buckets := self._resources.config.buckets) is not None and self._leader.owns_data():
             tasks.start("store watch", partial(self._stores.run, buckets, self._sessions, writes))
@@ -93,21 +81,15 @@ class BackgroundWork:
         tasks.start("steady time", self._log_time)
         tasks.start("unfinished clones", self.clones.clear)
         tasks.start("unused snapshots", self.task_snapshots.run)
+        tasks.every(_DELETES_INTERVAL_S, "deletes", partial(self.deletes.announce, self._sessions))
 
     def begin_grace(self, volume: int) -> None:
         """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
-        self._in_grace.add(volume)
+        self.orphans.begin_grace(volume)
         self.clones.clear_volume(volume)
-
-    def _may_remove(self, volume: int) -> bool:
-        """Whether a move still lets this leader know the volume's open files."""
-        return volume not in self._in_grace and not moves.is_frozen(self._resources.store, volume)
 
     def end_grace(self) -> None:
         """Allow removing inodes: all earlier sessions have reported their open files, or have ended."""
-        if self._in_grace:
-            self._in_grace.clear()
-            self.orphans.load(reads.orphans(self._resources.store))
         self.orphans.end_grace()
         self.sweeper.allow()
 
@@ -123,17 +105,6 @@ class BackgroundWork:
                 with contextlib.suppress(ReplicationError):
                     await self._writes.call(Reap((), 1))  # it changes nothing but the time
 
-    def _orphan_of(self, ino: int) -> int:
-        """The volume of an orphaned inode. Returns 0 if the inode has a name, is gone, or cannot be reaped before a repair;
-        another leadership begins after the repair. Also 0 while a move prevents it; `end_grace` loads the orphans again."""
-        store = self._resources.store
-        try:
-            inode = reads.getattr(store, ino)
-        except (FsError, CorruptState):
-            return volumes.CLUSTER
-        must_stay = inode.nlink or quarantine.find(store, inode.volume) is not None or not self._may_remove(inode.volume)
-        return volumes.CLUSTER if must_stay else inode.volume
-
     # --- DeleteQueue ---
 
     def log_ns(self) -> int:
@@ -144,7 +115,7 @@ class BackgroundWork:
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
         """The delete queue without the slices of quarantined volumes, which a repair may still need, and of volumes whose
-        store was adopted. A mirror deletes nothing, because its source owns the objects. Neither does a fenced source.
+        store was adopted. A fenced source deletes nothing, because its successor owns the objects.
         The slices of a moving volume, and those that backups keep, are never due, but count against the limits of a scan."""
         if not self._leader.owns_data():
             return iter(())

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from keelfs.core.entry import Item, ReceiveVolume, Result
-from keelfs.metaserver.data.store_watch import StoreWatch
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.proxy.proxied_sessions import ProxiedSessions
 from keelfs.metaserver.proxy.shared_leases import SharedLeases
@@ -24,13 +23,13 @@ class ProxyState(ServingState):
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))
-        super().__init__(resources, tables, StoreWatch(resources))
+        super().__init__(resources, tables)
         self._link = link = CurrentLink()
         self._proxied = ProxiedSessions(
             resources, tables.shown, link, cluster, self.sessions, tables.interest, tables.acknowledgements, tables.open_files
         )
         role = self._forwarder(self._proxied, SharedLeases(tables.shown, resources.store, link), None, _READ_ONLY)
-        self.streams = SessionStreams(resources, tables, self.supervision, role, None)
+        self.stream_handler = SessionStreams(resources, tables, self.supervision, role, None)
 
     @property
     def observers(self) -> tuple[Observer, ...]:

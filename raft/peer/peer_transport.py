@@ -22,7 +22,6 @@ replaces this class as a whole.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import random
 import ssl
@@ -30,6 +29,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from keelfs.base.clock import Alarm
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.raft.consensus import messages as m
 from keelfs.raft.consensus.messages import Message
@@ -70,19 +71,6 @@ class PeerLimits:
     book_save_s: float = 30.0
 
 
-@dataclass(slots=True)
-class PeerCounters:
-    """For metrics; they only grow."""
-
-    messages_sent: int = 0
-    messages_received: int = 0
-    messages_dropped: int = 0
-    bytes_sent: int = 0  # with TLS and TCP's payload; of connections that are over
-    bytes_received: int = 0
-    connections: int = 0
-    refusals: int = 0  # of others by us
-
-
 class Consensus(Protocol):
     """The node that the transport serves."""
 
@@ -115,7 +103,6 @@ class PeerTransport:
         """`addresses`: where this node is now. Raises CertificateError when the TLS files are not usable for this node."""
         if tls is not None and (own := own_principal(tls)) != Principal("node", name):
             raise CertificateError(f"{tls.cert}: it is the certificate of {own}; node {name} needs one of its own")
-        self.counters = PeerCounters()
         self.refused_by: dict[str, PeerRefusal] = {}  # nodes that refuse this one, until they accept it
         self._identity = identity
         self._name = name
@@ -128,7 +115,7 @@ class PeerTransport:
         self._clock = clock
         self._rng = rng
         self._limits = limits or PeerLimits()
-        self._notices = Notices(clock)
+        self._notices = Notices()
         self._serials = itertools.count(1)
         self._pings = itertools.count(1)
         self._open: dict[str, PeerConnection] = {}
@@ -139,7 +126,7 @@ class PeerTransport:
         self._strangers: dict[PeerConnection, None] = {}  # the oldest first
         self._dialers: dict[str, PeerDialer] = {}
         self._server: asyncio.Server | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._next_tick = Alarm(self._tick)
         self._ticked_at = clock()
         self._saved_at = clock()
         self._closing = False
@@ -154,7 +141,7 @@ class PeerTransport:
         self._server = await loop.create_server(self._accept, host or None, port)
         bound = self._server.sockets[0].getsockname()
         self._ticked_at = self._saved_at = self._clock()
-        self._timer = loop.call_later(self._limits.ping_s / 2, self._tick)
+        self._next_tick.set(self._limits.ping_s / 2)
         self.reconcile()
         return join_address(bound[0], bound[1])
 
@@ -162,11 +149,7 @@ class PeerTransport:
         """True when the message was sent. False when it was dropped: no connection, or its queue is full. Raises WireError for
         an invalid message."""
         connection = self._open.get(name)
-        if connection is None or not connection.send(self._encode(message)):
-            self.counters.messages_dropped += 1
-            return False
-        self.counters.messages_sent += 1
-        return True
+        return connection is not None and connection.send(self._encode(message))
 
     def connected(self) -> frozenset[str]:
         return frozenset(self._open)
@@ -210,8 +193,7 @@ class PeerTransport:
     async def close(self) -> None:
         """Send queued data, for at most a second, and close everything. No callbacks after that."""
         self._closing = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._next_tick.cancel()
         dialers = list(self._dialers.values())
         self._dialers.clear()
         for dialer in dialers:
@@ -219,9 +201,7 @@ class PeerTransport:
         await self._stop_listening()
         for connection in list(self._all):
             connection.close("this node is shutting down")
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CLOSING_S):
-                await self._none_left.wait()
+        await wait_at_most(self._none_left, _CLOSING_S)
         for connection in list(self._all):
             connection.abort("this node is shutting down")
         await self._none_left.wait()
@@ -361,7 +341,6 @@ class PeerTransport:
             self._gone(name)
         self._strangers.pop(connection, None)
         self._open[name] = connection
-        self.counters.connections += 1
         self.refused_by.pop(name, None)
         if name in self._dialers:
             self._dialers[name].connected()
@@ -372,7 +351,6 @@ class PeerTransport:
     def message(self, connection: PeerConnection, message: Message) -> None:
         hello = connection.hello
         assert hello is not None
-        self.counters.messages_received += 1
         self._consensus.receive(hello.name, message)
 
     def drained(self) -> None:
@@ -390,14 +368,11 @@ class PeerTransport:
     def lost(self, connection: PeerConnection) -> None:
         self._all.discard(connection)
         self._strangers.pop(connection, None)
-        self.counters.bytes_sent += connection.bytes_out
-        self.counters.bytes_received += connection.bytes_in
         self._settled(connection)
         hello = connection.hello
         if hello is not None and self._open.get(hello.name) is connection:
             self._gone(hello.name)
         elif connection.faulted:
-            self.counters.refusals += 1
             who = f"node {connection.peer}" if connection.peer is not None else "a connection"
             if self._notices.due("fault", connection.peer or connection.address.rpartition(":")[0], connection.why):
                 log.warning("%s at %s was refused: %s", who, connection.address, connection.why)
@@ -409,7 +384,7 @@ class PeerTransport:
     def _tick(self) -> None:
         """Ping silent peers. Drop those that do not answer, or whose certificate is no longer valid."""
         limits, now = self._limits, self._clock()
-        self._timer = self._loop.call_later(limits.ping_s / 2, self._tick)
+        self._next_tick.set(limits.ping_s / 2)
         paused = now - self._ticked_at > limits.ping_s
         self._ticked_at = now
         for connection in list(self._open.values()):
