@@ -27,6 +27,7 @@ from hypothesis import HealthCheck, Phase, Verbosity, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
 
+from keelfs.core.inode.permission import without_suid
 from tests.cluster import Cluster
 from tests.waiting import wait_for
 
@@ -294,8 +295,6 @@ class SideBySide(RuleBasedStateMachine):
                 size = os.fstat(fd).st_size
                 if not 0 < size <= 1 << 20:
                     return "not mapped"
-                if os.fstat(fd).st_mode & (stat.S_ISUID | stat.S_ISGID):
-                    return "not mapped"  # KeelFS clears these bits on purpose, because it cannot tell who has written a page
                 with mmap.mmap(fd, size) as mapped:
                     mapped[size // 2] = byte
                     mapped.flush()
@@ -303,7 +302,11 @@ class SideBySide(RuleBasedStateMachine):
             finally:
                 os.close(fd)
 
-        self.both(call)
+        if isinstance(self.both(call), bytes):
+            # KeelFS clears set-id bits on purpose, because it cannot tell who has written a page. ext4 keeps them.
+            local = os.fsencode(self.local) + b"/" + path
+            os.chmod(local, without_suid(stat.S_IMODE(os.stat(local).st_mode)))
+            self.both(lambda root: stat.filemode(os.stat(root + b"/" + path).st_mode))
 
     @rule(path=PATHS, mode=MODES)
     def mkdir(self, path: bytes, mode: int) -> None:
