@@ -64,7 +64,6 @@ class Copies:
         directory: CopyDirectory,
         registrar: Registrar,
         limits: CopyLimits,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.handles = KernelHandles(parts.records)
         self.table: dict[int, LocalCopy] = {}
@@ -73,7 +72,6 @@ class Copies:
         self._directory = directory
         self._registrar = registrar
         self._limits = limits
-        self._clock = clock
         self._count_max = min(_COPIES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2)
         self._making: dict[int, asyncio.Task[bool]] = {}
         self._reserved: dict[int, int] = {}  # the size that each copy has, or is about to have
@@ -200,7 +198,7 @@ class Copies:
             raise
         self._parts.records.set_copy(ino, record)
         copy = self.table[ino] = LocalCopy(ino, local, record, self._parts, self._reserve, is_inherited=False)
-        copy.used_s = self._clock()
+        copy.used_s = time.monotonic()
         if self._is_written(ino) or not await copy.follow():  # from here on, a write drops the copy
             self.drop(copy)
         return self.table.get(ino) is copy
@@ -233,7 +231,7 @@ class Copies:
         excess = len(self.table) + count - self._count_max
         victims = []
         for copy in sorted(self.table.values(), key=lambda one: (one.record.is_warmed, one.used_s)):
-            is_idle = not copy.record.is_warmed and self._clock() - copy.used_s > _IDLE_S
+            is_idle = not copy.record.is_warmed and time.monotonic() - copy.used_s > _IDLE_S
             if (short > 0 or excess > 0) and copy.is_filled and not copy.is_in_use and (is_warmed or is_idle):
                 victims.append(copy)
                 short, excess = short - sizes[copy.ino], excess - 1
@@ -282,7 +280,7 @@ class Copies:
         is_current = await copy.caught_up()
         if not copy.is_in_use and (not is_current or self._parts.cache.files[ino].dirty):
             self.drop(copy)
-        copy.used_s = self._clock()
+        copy.used_s = time.monotonic()
         return copy if is_current and self.table.get(ino) is copy else None
 
     def use(self, copy: LocalCopy) -> None:

@@ -12,14 +12,10 @@ counts, and calls `forget` when one drops to zero. All methods are called on the
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Any, Final, NamedTuple, Protocol, Self, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, Self
 
 from keelfs.base.buffers import Buffer
 from keelfs.client.attr import Attr
-
-T = TypeVar("T")
-Answer = "Awaitable[T] | T"  # for documentation only; annotations spell it out
-
 
 #: Set with O_TRUNC in the flags of `open` and `create` if the truncation clears the set-id bits. No O_* flag uses this bit.
 OPEN_KILL_PRIV: Final = 1 << 31

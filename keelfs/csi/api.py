@@ -11,7 +11,7 @@ import json
 import os
 import ssl
 import time
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
@@ -88,10 +88,9 @@ class ResourceList(NamedTuple):
 class Api:
     """One client of the API server. `namespace`: of its service account or context."""
 
-    def __init__(self, http: httpx2.AsyncClient, namespace: str, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, http: httpx2.AsyncClient, namespace: str) -> None:
         self.namespace = namespace
         self._http = http
-        self._clock = clock
         self._told_s: BoundedMap[tuple[str, ...], float] = BoundedMap(_EVENTS_REMEMBERED)
 
     @classmethod
@@ -190,7 +189,7 @@ class Api:
         """Show an event in `kubectl describe`. `about` needs apiVersion, kind and metadata (name, uid, perhaps namespace). The
         same event is sent at most once in ten minutes. Raises nothing."""
         subject = {key: about["metadata"].get(key, "") for key in ("name", "namespace", "uid")}
-        key, now_s = (*subject.values(), reason, message), self._clock()
+        key, now_s = (*subject.values(), reason, message), time.time()
         if now_s < self._told_s.get(key, float("-inf")) + _EVENT_AGAIN_S:
             return
         event = {

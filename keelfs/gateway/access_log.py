@@ -20,8 +20,6 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from keelfs.gateway.traffic import Exchange
 
 STDOUT: Final = "-"
@@ -60,10 +58,9 @@ def line_of(exchange: Exchange, now_s: float) -> bytes:
 class AccessLog:
     """Appends to the file with this path. After that has been renamed or removed, it starts a new one."""
 
-    def __init__(self, path: str, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, path: str) -> None:
         """Raises ClientError."""
         self._path = path
-        self._clock = clock
         try:
             self._fd = self._open()
         except OSError as error:
@@ -82,7 +79,7 @@ class AccessLog:
     def add(self, exchange: Exchange) -> None:
         """Never waits."""
         if self._lines.qsize() < WAITING_LINES_MAX:
-            self._lines.put(line_of(exchange, self._clock()))
+            self._lines.put(line_of(exchange, time.time()))
         else:
             self._not_queued += 1
 

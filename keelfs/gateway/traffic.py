@@ -55,16 +55,15 @@ def _body_length(scope: Scope, start: Message) -> int | None:
 class Traffic:
     """Counts requests, and gives each to `ended`. For the event loop."""
 
-    def __init__(self, ended: Callable[[Exchange], None] | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, ended: Callable[[Exchange], None] | None = None) -> None:
         self._ended = ended
-        self._clock = clock
         self.requests: Counter[tuple[str, str]] = Counter()  # by operation and status
         self.durations: defaultdict[str, Durations] = defaultdict(Durations)  # by operation
         self.active = self.incomplete = self.received_bytes = self.sent_bytes = 0
 
     def observing(self, app: ASGIApp) -> ASGIApp:
         async def observed(scope: Scope, receive: Receive, send: Send) -> None:
-            exchange, began_s = Exchange(scope, notes_of(scope)), self._clock()
+            exchange, began_s = Exchange(scope, notes_of(scope)), time.monotonic()
             length: int | None = None
             if scope["path"] == HEALTH:
                 exchange.notes.operation = "health"
@@ -96,7 +95,7 @@ class Traffic:
                 exchange.status = exchange.status or 500  # as uvicorn answers
                 raise
             finally:
-                exchange.seconds = self._clock() - began_s
+                exchange.seconds = time.monotonic() - began_s
                 self._end(exchange)
 
         return observed

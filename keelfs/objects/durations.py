@@ -57,15 +57,14 @@ class Waits:
 class StoreMeter:
     """Times the attempts at the object store, and counts those that fail. Thread-safe."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._latencies = {name: Durations() for name in STORE_OPERATIONS}
         self._errors: Counter[str] = Counter()
 
     def timed(self, operation: str, call: Callable[[], T]) -> T:
         """Make one attempt. `operation`: one of STORE_OPERATIONS."""
-        began_s = self._clock()
+        began_s = time.monotonic()
         try:
             result = call()
         except ObjectStoreError as error:
@@ -76,7 +75,7 @@ class StoreMeter:
         return result
 
     def _count(self, operation: str, began_s: float, *, failed: bool) -> None:
-        duration_s = self._clock() - began_s
+        duration_s = time.monotonic() - began_s
         with self._lock:
             self._latencies[operation].observe(duration_s)
             if failed:

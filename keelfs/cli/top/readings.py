@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple
@@ -36,11 +36,10 @@ class Reading(NamedTuple):
 class ClusterPoller:
     """Keeps its connections until `close`. `addresses`: of the admin port. `target`: as in `client_for`. `volume` "": all."""
 
-    def __init__(self, addresses: Sequence[str], target: str, volume: str, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, addresses: Sequence[str], target: str, volume: str) -> None:
         self._addresses = list(addresses)
         self._target = target
         self._volume = volume
-        self._clock = clock
         self._groups: Sequence[admin_pb2.RaftGroup] = ()
         self._clients: dict[tuple[tuple[str, ...], float], AdminClient] = {}
 
@@ -69,12 +68,12 @@ class ClusterPoller:
             if view.others and not self._volume:
                 groups = Leaders(view.with_leaders, lambda at: nullcontext(self._client(tuple(at), _LEADER_S)))
                 seen, mounts = groups.overview(), groups.mounts(request)
-                return Reading(self._clock(), view, seen.value, mounts.value, None, tuple(seen.notes() or mounts.notes()))
+                return Reading(time.time(), view, seen.value, mounts.value, None, tuple(seen.notes() or mounts.notes()))
             leaders = [one.leader_first[0] for one in view.groups if one.leader]  # any of them refers to the volume's
             leader = self._client(tuple(leaders), _LEADER_S)
-            return Reading(self._clock(), view, leader.overview(self._volume), leader.mounts(request))
+            return Reading(time.time(), view, leader.overview(self._volume), leader.mounts(request))
         except ClientError as error:
-            return Reading(self._clock(), view, activity_pb2.OverviewReply(), activity_pb2.MountsReply(), error)
+            return Reading(time.time(), view, activity_pb2.OverviewReply(), activity_pb2.MountsReply(), error)
 
 
 def describe(reading: Reading) -> dict[str, Any]:

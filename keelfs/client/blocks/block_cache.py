@@ -10,7 +10,6 @@ import asyncio
 import errno
 import hashlib
 import os
-import time
 import zlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -41,18 +40,9 @@ _log = get_logger(__name__)
 class BlockCache:
     """For the event loop. `identity` and `owner`: see CacheDisk."""
 
-    def __init__(
-        self,
-        settings: CacheSettings,
-        identity: str,
-        owner: str = "",
-        clock: Clock | None = None,
-        now_ns: Callable[[], int] = time.time_ns,
-    ) -> None:
+    def __init__(self, settings: CacheSettings, identity: str, owner: str = "", clock: Clock | None = None) -> None:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
-        self.disks = [
-            CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner, now_ns) for one in settings.directories
-        ]
+        self.disks = [CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner) for one in settings.directories]
         self._drives = [_Drive(disk) for disk in self.disks]
         self._clock = clock or LoopClock()
         self._watchdog = self._clock.call_later(TICK_S, self._tick)

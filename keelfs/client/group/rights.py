@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
@@ -23,19 +22,18 @@ _KNOWN_MAX: Final = 1 << 16
 
 
 class Rights:
-    """A confirmation lasts as long as a presigned URL. `clock` returns monotonic seconds."""
+    """A confirmation lasts as long as a presigned URL."""
 
-    def __init__(self, meta: MetaClient, wait_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, meta: MetaClient, wait_s: float) -> None:
         self._meta = meta
         self._wait_s = wait_s
-        self._clock = clock
         self._is_whole = not (meta.terms.confined or meta.terms.users)
         self._until_s: BoundedMap[tuple[int, int], float] = BoundedMap(_KNOWN_MAX)  # by slice and block
         self._requests = asyncio.Semaphore(REQUESTS_MAX // 4)
 
     def is_known(self, ref: BlockRef) -> bool:
         """Whether the block may be given without asking."""
-        return self._is_whole or self._until_s.get(ref[:2], 0.0) > self._clock()
+        return self._is_whole or self._until_s.get(ref[:2], 0.0) > time.monotonic()
 
     async def confirm(self, ref: BlockRef, place: FilePosition | None) -> bool:
         """Ask the leader. False also if it does not answer in time."""
@@ -50,5 +48,5 @@ class Rights:
         except (FsError, TimeoutError):
             return False
         for number in range(ref.number, ref.number + count):
-            self._until_s.put((ref.slice, number), self._clock() + URL_LIFE_S)
+            self._until_s.put((ref.slice, number), time.monotonic() + URL_LIFE_S)
         return count > 0

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -108,9 +107,8 @@ def _rss_bytes() -> int:
 class Reporter:
     """Sends a report now, on each new stream, and about every INTERVAL_S. `close` adds the last one to the detach."""
 
-    def __init__(self, statistics: Statistics, clock: Clock | None = None, chance: Callable[[], float] = CHANCE.random) -> None:
+    def __init__(self, statistics: Statistics, clock: Clock | None = None) -> None:
         self._statistics = statistics
-        self._chance = chance
         self._alarm = Alarm(self._send, clock)
         statistics.meta.events.stream_started.subscribe(self._send)
         self._send()
@@ -125,6 +123,6 @@ class Reporter:
 
     def _send(self) -> None:
         statistics = self._statistics
-        self._alarm.reset(INTERVAL_S * (1 - _JITTER * self._chance()))
+        self._alarm.reset(INTERVAL_S * (1 - _JITTER * CHANCE.random()))
         statistics.requests.next_period()
         statistics.meta.receiver.piggyback(self._frame())

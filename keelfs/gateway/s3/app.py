@@ -102,9 +102,8 @@ def handler_of(request: S3Request, bucket: bytes, key: bytes) -> Callable[[S3Cal
 
 
 class S3Gateway:
-    def __init__(self, tenants: Tenants[Uploads], clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, tenants: Tenants[Uploads]) -> None:
         self._tenants = tenants
-        self._clock = clock
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         notes = notes_of(scope)
@@ -132,7 +131,7 @@ class S3Gateway:
             await _stream(scope, send, reply)
 
     async def _handle(self, scope: Scope, receive: Receive, stack: contextlib.ExitStack) -> Reply:
-        request, now_s = S3Request.of(scope), self._clock()
+        request, now_s = S3Request.of(scope), time.time()
         fields = signature_of(request, now_s)
         tenant = self._tenants.get(fields.key)
         if tenant is None:
