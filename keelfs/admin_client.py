@@ -596,10 +596,9 @@ class AdminClient:
         return next(self._referred(lambda client: [AdminClient._call_leader(client, method, request, timeout_s, reads=reads)]))
 
     def _call_leader(self, method: str, request: Any, timeout_s: float | None, *, reads: bool) -> Any:
-        until_s = time.monotonic() + self.election_s
-        may_be_stale = reads and bool(self._served)  # gRPC may notice only at this call that a node has restarted
+        rounds = self._rounds(may_be_stale=reads)
         while True:
-            failures: list[_NotHere] = []
+            failures = next(rounds)
             line = [self._leader, *self.addresses] if self._leader else list(self.addresses)
             asked: dict[str, int] = {}
             while line and sum(asked.values()) < len(self.addresses) + _HOPS_MAX:
@@ -614,23 +613,30 @@ class AdminClient:
                     self._leader = refused.leader or ""
                     if refused.leader:
                         line.insert(0, refused.leader)
-            if not may_be_stale or not any(_BROKE in str(one) for one in failures):
-                _wait_for_leader(failures, until_s)
-            may_be_stale = False
 
     def _call_node(self, method: str, request: Any, timeout_s: float | None = None) -> Any:
         """Call the first node that answers. Waits for a starting node as long as for an election."""
-        until_s = time.monotonic() + self.election_s
-        may_be_stale = bool(self._channels)  # as in `_call_leader`
+        rounds = self._rounds(may_be_stale=bool(self._channels))
         while True:
-            failures = []
+            failures = next(rounds)
             for node in self.addresses:
                 try:
                     return self._at(node, method, request, timeout_s, reads=True)
                 except _NotHere as refused:
                     failures.append(refused)
-            if not may_be_stale or not any(_BROKE in str(one) for one in failures):
-                _wait_for_leader(failures, until_s)
+
+    def _rounds(self, *, may_be_stale: bool) -> Iterator[list[_NotHere]]:
+        """Yield a list for the failures of each round over the nodes. Raises ClientError when asking again makes no sense.
+        `may_be_stale`: a broken connection gets one more round, because gRPC may notice only now that a node has restarted."""
+        until_s = time.monotonic() + self.election_s
+        while True:
+            failures: list[_NotHere] = []
+            yield failures
+            if not (may_be_stale and any(_BROKE in str(one) for one in failures)):
+                told = [one for one in failures if one.leader is not None]
+                if not told or time.monotonic() > until_s:
+                    raise (told or failures)[-1].error
+                time.sleep(_AGAIN_S)
             may_be_stale = False
 
     def _first_reachable(self) -> str:
@@ -759,14 +765,6 @@ class AdminClient:
 
 def _told(addresses: Iterable[str], node: Address) -> tuple[str, ...]:
     return tuple([str(parse_address(one).told_by(node)) for one in addresses])
-
-
-def _wait_for_leader(failures: list[_NotHere], until_s: float) -> None:
-    """Wait a moment if asking again makes sense. Raises the error otherwise."""
-    told = [failure for failure in failures if failure.leader is not None]
-    if not told or time.monotonic() > until_s:
-        raise (told or failures)[-1].error
-    time.sleep(_AGAIN_S)
 
 
 def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> AdminClient:
