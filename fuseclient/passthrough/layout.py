@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from keelfs.client.attr import Attr, data_version_of, size_of
-from keelfs.client.data.chunk_maps import CHUNKS_MAX
+from keelfs.client.data.committed import CHUNKS_MAX
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS
 

@@ -29,6 +29,7 @@ class Maps:
     """Each chunk of the file is one slice."""
 
     ino: int
+    size: int
 
     def get(self, chunk: int) -> ChunkMap:
         return ChunkMap((SliceExtent(0, CHUNK_BYTES, self.ino << 20 | chunk, 0, CHUNK_BYTES, False),), {})
@@ -60,7 +61,7 @@ class Mount:
     def open(self, size: int) -> Reader:
         self.files += 1
         dirty = DirtyFile(SETTINGS.block_bytes, 0)
-        return Reader(self.files, SETTINGS, self.transfers, Maps(self.files), dirty, lambda: (size, size))
+        return Reader(self.files, SETTINGS, self.transfers, Maps(self.files, size), dirty)
 
     async def scan(self, file: Reader, start: int, size: int, step: int, pause_s: float = 0.0, late_s: float = 0.0) -> None:
         await self.clock.sleep(late_s)

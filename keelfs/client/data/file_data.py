@@ -1,8 +1,6 @@
-"""The contents of one file, implementing data_api.FileData: a writer, a reader and the chunk maps, with a common size.
+"""The contents of one file, implementing data_api.FileData: a writer, a reader and the committed data.
 
-The size is the end of the committed data (`_committed`, from the newest attributes) or of the dirty data, whichever is larger.
-Attributes with an older data_version are ignored. After `truncate` the size stays as it was cut until the file system, which
-informs the metadata service, calls `refresh`, whether that succeeded or not.
+The size is the end of the committed data (committed.py) or of the dirty data, whichever is larger.
 
 Appended data starts at the end of the committed data, which other mounts may move. It gets its position with the commit. So it
 is flushed before it is read: otherwise a reader could get it twice, and miss what another mount has appended before it.
@@ -15,16 +13,16 @@ from __future__ import annotations
 
 import errno
 import os
-import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import NamedTuple
 
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, data_bytes_of
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.chunk_maps import ChunkMaps
+from keelfs.client.data.committed import CommittedData
+from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.draft import DraftPiece
 from keelfs.client.data.reader import Reader
 from keelfs.client.data.transfers import Transfers
@@ -65,14 +63,8 @@ class StoredFile:
         fields = attr.fields
         self.ino = fields.ino
         self.parent = fields.parent  # when it was opened; 0 if it has several names
-        self._committed = fields.size
-        self._allocated = data_bytes_of(attr)
-        self._sparse = self._allocated < fields.size  # there may be holes before the end
+        self._committed = CommittedData(self.ino, service, fields.data_version, fields.size, data_bytes_of(attr))
         self._hooks = hooks
-        self._primable = True
-        self._resizing = False  # truncated here, but the metadata service was not informed yet
-        # Weak, for the reason in `close`. Whoever loads maps holds the file.
-        self._maps = ChunkMaps(self.ino, fields.data_version, service, partial(StoredFile._newer, weakref.proxy(self)))
         self._log = None if hooks.log is None else hooks.log(self.ino)
         self._small = None if fields.size else SmallWrites(service.write_back_bytes(self.ino))
         self._service = service
@@ -94,19 +86,19 @@ class StoredFile:
     @property
     def size(self) -> int:
         if self._small is not None:
-            return max(self._committed, len(self._small.data))
+            return max(self._committed.size, len(self._small.data))
         dirty = self._writer.dirty
         if dirty.tail is None:
-            return max(self._committed, dirty.end)
-        return self._committed + dirty.end - dirty.tail
+            return max(self._committed.size, dirty.end)
+        return self._committed.size + dirty.end - dirty.tail
 
     @property
     def version(self) -> int:
-        return self._maps.version
+        return self._committed.version
 
     @property
     def first_map(self) -> ChunkMap | None:
-        return self._maps.get(0)
+        return self._committed.get(0)
 
     @property
     def append_at(self) -> int:
@@ -117,7 +109,7 @@ class StoredFile:
     def _is_displaced(self) -> bool:
         """Whether another mount has changed the size since data was appended here."""
         tail = self._writer.dirty.tail
-        return tail is not None and tail != self._committed
+        return tail is not None and tail != self._committed.size
 
     @property
     def dirty(self) -> bool:
@@ -156,14 +148,14 @@ class StoredFile:
             return False
         dirty = self._writer.dirty
         if append:
-            return dirty.tail is None and dirty.end > self._committed
+            return dirty.tail is None and dirty.end > self._committed.size
         return dirty.tail is not None and offset + length > dirty.tail
 
     def write(self, offset: int, data: memoryview, kill_priv: bool, *, append: bool = False) -> Awaitable[None] | None:
         if offset < 0 or offset + len(data) > FILE_SIZE_MAX:
             raise FsError(errno.EFBIG, f"a file has at most {FILE_SIZE_MAX} bytes")
         small, budget = self._small, self._transfers.budget
-        if small is None or append or offset != len(small.data) or self._committed:
+        if small is None or append or offset != len(small.data) or self._committed.size:
             return self._writer.write(offset, data, kill_priv, append=append)
         if not 0 < len(data) < min(small.limit_bytes - offset, budget.limit_bytes - budget.used):
             return self._writer.write(offset, data, kill_priv)
@@ -178,7 +170,7 @@ class StoredFile:
     def growth(self, offset: int, length: int) -> int | None:
         if self._small is not None and offset >= self.size:
             return length
-        committed, dirty = self._committed, self._writer.dirty
+        committed, dirty = self._committed.size, self._writer.dirty
         if offset >= dirty.end and (offset >= committed or dirty.tail is not None):
             return length
         fresh = 0
@@ -189,24 +181,24 @@ class StoredFile:
                     continue
                 inside = min(max(visible - at, 0), count)
                 fresh += count - inside
-                if inside and self._sparse:
-                    known = self._maps.get(chunk)
+                if inside and self._committed.is_sparse:
+                    known = self._committed.get(chunk)
                     if known is None:
                         return None
                     fresh += sum(one.length for one in extent_ranges(known.extents, at, inside) if one.extent is None)
         return fresh
 
     async def locate(self, offset: int, length: int) -> None:
-        await self._maps.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES, self._committed)
+        await self._committed.load(offset // CHUNK_BYTES, (offset + length - 1) // CHUNK_BYTES)
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         tail = self._writer.dirty.tail
-        if tail is not None and offset + size > min(tail, self._committed):
+        if tail is not None and offset + size > min(tail, self._committed.size):
             return self._flush_and_read(offset, size)
         return (self._reader or self._new_reader()).read(offset, size)
 
     def _new_reader(self) -> Reader:
-        self._reader = Reader(self.ino, self._settings, self._transfers, self._maps, self._writer.dirty, self._sizes)
+        self._reader = Reader(self.ino, self._settings, self._transfers, self._committed, self._writer.dirty)
         return self._reader
 
     async def _flush_and_read(self, offset: int, size: int) -> Sequence[Buffer]:
@@ -220,7 +212,7 @@ class StoredFile:
 
     def unsaved(self) -> Iterator[DraftPiece]:
         dirty = self._writer.dirty
-        reader = Reader(self.ino, self._settings, self._transfers, self._maps, dirty, lambda: (dirty.end, 0))
+        reader = Reader(self.ino, self._settings, self._transfers, CommittedData(self.ino, self._service), dirty)
 
         async def read(offset: int, size: int) -> bytes:
             found = reader.read(offset, size)
@@ -255,26 +247,16 @@ class StoredFile:
 
     async def truncate(self, size: int) -> None:
         tail = self._writer.dirty.tail
-        if tail is not None and size > min(tail, self._committed):
+        if tail is not None and size > min(tail, self._committed.size):
             await self.flush()  # how much appended data is left depends on its real offset
         await self._writer.cut(size)
-        self._committed = size
-        self._resizing = True
+        self._committed.cut(size)
 
     def refresh(self, attr: Attr) -> None:
-        fields = attr.fields
-        self._primable = fields.data_version >= self._maps.version
-        if not self._primable:
-            return  # an outdated answer
-        self._resizing = False
-        self._committed = fields.size
-        self._sparse = data_bytes_of(attr) < fields.size
-        if fields.data_version != self._maps.version:
-            self._maps.drop(fields.data_version)
+        self._committed.refresh(attr)
 
     def prime(self, first: ChunkMap) -> None:
-        if self._primable:
-            self._maps.prime(0, first)
+        self._committed.prime(first)
 
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
         if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
@@ -311,65 +293,38 @@ class StoredFile:
             await self.flush()
         while offset < self.size:
             chunk, pos = divmod(offset, CHUNK_BYTES)
-            if chunk * CHUNK_BYTES < self._committed and self._maps.get(chunk) is None:
-                await self._maps.load(chunk, chunk + 63, self._committed)
+            if chunk * CHUNK_BYTES < self._committed.size and self._committed.get(chunk) is None:
+                await self._committed.load(chunk, chunk + 63)
                 continue  # anything may have changed
-            size = self.size
-            for at, is_data in self._kinds(chunk, pos, min(CHUNK_BYTES, size - chunk * CHUNK_BYTES)):
+            end = min(CHUNK_BYTES, self.size - chunk * CHUNK_BYTES)
+            for at, is_data in _kinds(self._committed, self._writer.dirty, chunk, pos, end):
                 if is_data == want_data:
                     return chunk * CHUNK_BYTES + at
             chunk += 1
-            if want_data and self._maps.get(chunk) is None:
-                chunk = await self._next_chunk(chunk)
+            if want_data and self._committed.get(chunk) is None:  # a sparse file may have too many empty chunks to check each
+                stored = await self._committed.next_chunk(chunk) if chunk * CHUNK_BYTES < self._committed.size else _CHUNKS_MAX
+                chunk = min(stored, self._writer.dirty.next_chunk(chunk, _CHUNKS_MAX))
             offset = chunk * CHUNK_BYTES
         if want_data:
             raise FsError(errno.ENXIO, "there is no more data before the end of the file")
         return self.size  # every file ends with a hole
 
-    async def _next_chunk(self, chunk: int) -> int:
-        """The first chunk from `chunk` on that may hold data. A sparse file may have too many empty chunks to check each."""
-        committed = await self._maps.next_chunk(chunk) if chunk * CHUNK_BYTES < self._committed else _CHUNKS_MAX
-        return min(committed, self._writer.dirty.next_chunk(chunk, _CHUNKS_MAX))
-
-    def _kinds(self, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:
-        """Yield the start of each range in a chunk, and whether it is data. Unwritten ranges are holes, even if allocated."""
-        known = self._maps.get(chunk)
-        visible = self._committed - chunk * CHUNK_BYTES
-        for at, length, newer in self._writer.dirty.ranges(chunk, pos, end - pos):
-            if newer is not None:
-                yield at, True
-                continue
-            for start, _, extent, _ in extent_ranges(known.extents if known else (), at, length):
-                yield start, extent is not None and extent.slice != ZEROS and start < visible
-
-    def _sizes(self) -> tuple[int, int]:
-        committed = self._committed
-        return max(committed, self._writer.dirty.end), committed
-
-    def _newer(self, attr: Attr) -> None:
-        """Apply attributes that came with chunk maps, if they are newer. The caller stores the maps."""
-        fields = attr.fields
-        if fields.data_version > self._maps.version:
-            self._resize(fields.size)
-            self._maps.drop(fields.data_version)
-
-    def _resize(self, size: int) -> None:
-        """Apply a size from an answer, except between a truncate and the following refresh: it would be the old size."""
-        if not self._resizing:
-            self._committed = size
-
     def forget_maps(self) -> None:
         """The contents are unchanged but stored elsewhere: drop the maps."""
-        self._maps.drop(self._maps.version)
+        self._committed.drop(self._committed.version)
 
     def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:
-        fields = attr.fields
-        before, self._allocated = self._allocated, data_bytes_of(attr)
-        replaced = sum([one.length for one in slices]) + before - self._allocated
-        if fields.data_version >= self._maps.version:
-            self._resize(fields.size)
-            self._sparse = self._allocated < fields.size
-            self._maps.drop(fields.data_version)
-        else:
-            self._maps.drop(self._maps.version)  # a newer version is known already; the maps were fetched before the commit
+        replaced = sum([one.length for one in slices]) - self._committed.apply_commit(attr)
         self._hooks.committed(attr, slices, max(replaced, 0), moved)
+
+
+def _kinds(committed: CommittedData, dirty: DirtyFile, chunk: int, pos: int, end: int) -> Iterator[tuple[int, bool]]:
+    """Yield the start of each range in a chunk, and whether it is data. Unwritten ranges are holes, even if allocated."""
+    known = committed.get(chunk)
+    visible = committed.size - chunk * CHUNK_BYTES
+    for at, length, newer in dirty.ranges(chunk, pos, end - pos):
+        if newer is not None:
+            yield at, True
+            continue
+        for start, _, extent, _ in extent_ranges(known.extents if known else (), at, length):
+            yield start, extent is not None and extent.slice != ZEROS and start < visible

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import errno
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Final, NamedTuple
 
 from keelfs.base.buffers import Buffer
@@ -25,7 +25,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.tier import BlockSpan
 from keelfs.client.blocks.url_source import FilePosition
-from keelfs.client.data.chunk_maps import ChunkMaps
+from keelfs.client.data.committed import CommittedData
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import DirtyExtent
 from keelfs.client.data.readahead import ReadStream, Streams
@@ -74,32 +74,24 @@ class _NotDecrypted(Exception):
 
 
 class Reader:
-    """Reads one file. `sizes` returns the file's size as this mount sees it, and the committed size."""
+    """Reads one file."""
 
-    def __init__(
-        self,
-        ino: int,
-        settings: DataSettings,
-        transfers: Transfers,
-        maps: ChunkMaps,
-        dirty: DirtyFile,
-        sizes: Callable[[], tuple[int, int]],
-    ) -> None:
+    def __init__(self, ino: int, settings: DataSettings, transfers: Transfers, stored: CommittedData, dirty: DirtyFile) -> None:
         self._ino = ino
         self._block_bytes = settings.block_bytes
         self._codec = settings.codec
         self._elf_bytes_max = _ELF_BYTES_MAX if settings.prefetch else 0
         self._source = transfers.source
-        self._maps = maps
+        self._stored = stored
         self._dirty = dirty
-        self._sizes = sizes
         self._ahead = transfers.read_ahead
         self._streams = Streams()
         self._mapping: asyncio.Task[None] | None = None
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
         """See FileData.read."""
-        end, committed = self._sizes()
+        committed = self._stored.size
+        end = max(committed, self._dirty.end)
         size = min(size, end - offset)
         if size <= 0:
             return ()
@@ -124,14 +116,14 @@ class Reader:
         missed = ""
         while True:
             if parts is None:
-                end, committed = self._sizes()
-                size = min(size, end - offset)
+                committed = self._stored.size
+                size = min(size, max(committed, self._dirty.end) - offset)
                 if size <= 0:
                     return ()
                 try:
                     parts = self._lay_out(offset, size, committed)
                 except _MapUnknown as unknown:
-                    await self._maps.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES, committed)
+                    await self._stored.load(unknown.chunk, (offset + size - 1) // CHUNK_BYTES)
                     continue
                 except _NotDecrypted as waiting:
                     await self._codec.await_inline(waiting.stored)
@@ -148,9 +140,14 @@ class Reader:
                     raise FsError(errno.EIO, str(missing)) from missing
                 missed = missing.key
                 parts = None
-                self._maps.drop(self._maps.version)
+                self._stored.drop(self._stored.version)
                 continue
-            if stream is not None and not offset and filled[0][:4] == _ELF and (end := self._sizes()[1]) <= self._elf_bytes_max:
+            if (
+                stream is not None
+                and not offset
+                and filled[0][:4] == _ELF
+                and (end := self._stored.size) <= self._elf_bytes_max
+            ):
                 stream.window = stream.continued = end  # as if it had earned that much read-ahead
                 self._prefetch(stream, offset, waits=False)
             return filled
@@ -193,7 +190,7 @@ class Reader:
     def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Wanted]:
         """A shortcut for most reads of large files. Empty unless the chunk is one slice, and one block has the range."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
-        known = self._maps.get(chunk)
+        known = self._stored.get(chunk)
         if known is None or len(known.extents) != 1:
             return []
         extent_pos, length, slice_id, off, slice_size, is_inline = extent = known.extents[0]
@@ -212,7 +209,7 @@ class Reader:
                 self._committed(parts, chunk, pos, inside, visible)
             _zeros(parts, length - max(inside, 0))
             return
-        known = self._maps.get(chunk)
+        known = self._stored.get(chunk)
         if known is None:
             raise _MapUnknown(chunk)
         for _, amount, extent, off in extent_ranges(known.extents, pos, length):
@@ -255,7 +252,7 @@ class Reader:
 
     def _is_packed(self, extent: SliceExtent) -> bool:
         """Whether the extent is in one block that mostly holds other data than this file's."""
-        return 2 * self._sizes()[1] < extent.size <= self._block_bytes
+        return 2 * self._stored.size < extent.size <= self._block_bytes
 
     def _of_dirty(self, parts: list[Buffer | _Wanted], dirty: DirtyExtent, off: int, length: int) -> None:
         """Append dirty data: copied, because the next write may change it, or from the store if it is already uploaded."""
@@ -269,9 +266,9 @@ class Reader:
                     parts.append(bytes(view[start : start + amount]))
 
     def _prefetch(self, stream: ReadStream, offset: int, *, waits: bool) -> None:
-        start, end = self._ahead.plan(stream, offset, self._streams.stop_of(stream, self._sizes()[1]), waits=waits)
+        start, end = self._ahead.plan(stream, offset, self._streams.stop_of(stream, self._stored.size), waits=waits)
         for chunk, pos, length in chunk_ranges(start, max(end - start, 0)):
-            known = self._maps.get(chunk)
+            known = self._stored.get(chunk)
             if known is None:
                 stream.fetched_to = chunk * CHUNK_BYTES + pos
                 if self._mapping is None or self._mapping.done():
@@ -287,7 +284,7 @@ class Reader:
 
     async def _map_ahead(self, chunk: int) -> None:
         with contextlib.suppress(FsError):  # the read that needs the map reports it
-            await self._maps.load(chunk, chunk, self._sizes()[1])
+            await self._stored.load(chunk, chunk)
 
 
 def _zeros(parts: list[Buffer | _Wanted], length: int) -> None:

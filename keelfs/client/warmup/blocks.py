@@ -8,7 +8,7 @@ from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.data.block_source import BlockSource
-from keelfs.client.data.chunk_maps import HOLE
+from keelfs.client.data.committed import HOLE
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import DirItem
 from keelfs.client.session.slice_service import MetaSliceService

@@ -1,0 +1,104 @@
+"""The committed contents of a file, as this mount knows them: their size, and the cached chunk maps of one version.
+
+Attributes with an older data_version are ignored. After `cut` the size stays as it is until the file system, which informs the
+metadata service, calls `refresh`, whether that succeeded or not. Other answers would bring the old size back.
+
+A map is valid until the contents are known to have changed. To keep this mount's own writes visible, committing and dropping
+runs also calls `drop` in the same step, and answers to earlier requests are discarded.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from keelfs.client.attr import Attr, data_bytes_of
+from keelfs.client.session.slice_service import MetaSliceService
+from keelfs.objects.slices import CHUNK_BYTES, ChunkMap
+
+CHUNKS_MAX: Final = 64  # of one request
+_CHUNKS_AT_ONCE: Final = 8
+_KNOWN_MAX: Final = 4096
+HOLE: Final = ChunkMap((), {})
+
+
+class CommittedData:
+    """`is_sparse`: there may be holes before the end."""
+
+    def __init__(self, ino: int, service: MetaSliceService, version: int = 0, size: int = 0, allocated: int = 0) -> None:
+        self.version = version
+        self.size = size
+        self.is_sparse = allocated < size
+        self._ino = ino
+        self._service = service
+        self._allocated = allocated
+        self._primable = True
+        self._resizing = False  # truncated here, but the metadata service was not informed yet
+        self._maps: dict[int, ChunkMap] = {}
+        self._epoch = 0
+
+    def get(self, chunk: int) -> ChunkMap | None:
+        return self._maps.get(chunk)
+
+    def drop(self, version: int) -> None:
+        """Drop all maps: the contents have changed, to those of `version`."""
+        self._maps.clear()
+        self._epoch += 1
+        self.version = version
+
+    def cut(self, size: int) -> None:
+        self.size, self._resizing = size, True
+
+    def refresh(self, attr: Attr) -> None:
+        """Apply attributes that the file system has got, unless they are outdated."""
+        fields = attr.fields
+        self._primable = fields.data_version >= self.version
+        if self._primable:
+            self.size, self._resizing = fields.size, False
+            self.is_sparse = data_bytes_of(attr) < fields.size
+            if fields.data_version != self.version:
+                self.drop(fields.data_version)
+
+    def prime(self, first: ChunkMap) -> None:
+        """Add the map of chunk 0 that came with the attributes of the last `refresh`."""
+        if self._primable:
+            self._maps[0] = first
+
+    def apply_commit(self, attr: Attr) -> int:
+        """Apply the answer to a commit of this mount. Returns by how many bytes the allocated data has grown."""
+        fields = attr.fields
+        before, self._allocated = self._allocated, data_bytes_of(attr)
+        if fields.data_version >= self.version:
+            self.size = self.size if self._resizing else fields.size
+            self.is_sparse = self._allocated < fields.size
+            self.drop(fields.data_version)
+        else:
+            self.drop(self.version)  # a newer version is known already; the maps were fetched before the commit
+        return self._allocated - before
+
+    async def next_chunk(self, chunk: int) -> int:
+        """The first chunk from `chunk` on with committed data, or one beyond the end of the file."""
+        while True:
+            epoch = self._epoch
+            found = await self._service.next_chunk(self._ino, chunk)
+            if epoch == self._epoch:
+                return found
+
+    async def load(self, first: int, last: int) -> None:
+        """Load missing maps of chunks `first` to `last`, and of some that follow."""
+        last = max(last, min(first + _CHUNKS_AT_ONCE, -(-self.size // CHUNK_BYTES)) - 1)
+        while True:
+            missing = next((chunk for chunk in range(first, last + 1) if chunk not in self._maps), None)
+            if missing is None:
+                return
+            first_missing, count = missing, min(last - missing + 1, CHUNKS_MAX)
+            epoch = self._epoch
+            attr, maps = await self._service.read(self._ino, first_missing, count)
+            if epoch != self._epoch:
+                continue  # requested before a commit or drop
+            if (fields := attr.fields).data_version > self.version:
+                self.size = self.size if self._resizing else fields.size
+                self.drop(fields.data_version)
+            if len(self._maps) + count > _KNOWN_MAX:
+                self._maps.clear()
+            for chunk in range(first_missing, first_missing + count):
+                self._maps[chunk] = maps.get(chunk, HOLE)
