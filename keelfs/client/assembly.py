@@ -337,16 +337,9 @@ async def _data_path(
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=ExitCode.USAGE) from error
     cache = await open_cache(config.cache, meta, stack, config.cache_owner) if config.has_cache(meta.settings) else None
     group = await _join_group(config, meta, store, settings, cache, stack, place, is_proven)
+    service = MetaSliceService(meta, reservation)
     data = StoreDataPath(
-        store,
-        MetaSliceService(meta, reservation),
-        settings,
-        cache=cache,
-        urls=store.urls,
-        log=write_log,
-        group=group,
-        shares=config.shares,
-        now_ns=meta.time.now_ns,
+        store, service, settings, cache=cache, urls=store.urls, log=write_log, group=group, shares=config.shares
     )
     if isinstance(meta.router, Router):
         meta.router.pack_with(

@@ -67,9 +67,8 @@ class FileMachine(RuleBasedStateMachine):
 
     def _open(self) -> None:
         async def make() -> None:
-            self.path = StoreDataPath(
-                self.store, self.service, self.settings, clock=self.clock, now_ns=self._now_ns, threads=self.threads
-            )
+            self.service.now_ns = self._now_ns
+            self.path = StoreDataPath(self.store, self.service, self.settings, clock=self.clock, threads=self.threads)
             self.file = self.path.file(self.service.attr())
 
         self.loop.run_until_complete(make())

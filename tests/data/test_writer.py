@@ -34,9 +34,8 @@ class World:
         self.clock = ManualClock()
         self.settings = DataSettings("vol", block_bytes=BLOCK, **{"inline_bytes": 512, "buffer_bytes": 60 * BLOCK, **settings})
         self.service = LocalSlices(self.settings.inline_bytes)
-        self.path = StoreDataPath(
-            self.store, self.service, self.settings, clock=self.clock, now_ns=lambda: 5, threads=self.threads
-        )
+        self.service.now_ns = lambda: 5
+        self.path = StoreDataPath(self.store, self.service, self.settings, clock=self.clock, threads=self.threads)
 
     def file(self, ino: int = INO) -> StoredFile:
         return self.path.file(self.service.attr(ino))

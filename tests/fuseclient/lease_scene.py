@@ -55,7 +55,7 @@ class Mount:
         settings = DataSettings("vol", inline_bytes=meta.settings.inline_bytes, buffer_bytes=buffer_bytes)
         if codec is not None:
             settings = replace(settings, uuid=meta.settings.uuid, codec=codec)
-        data = StoreDataPath(store, MetaSliceService(meta), settings, now_ns=meta.time.now_ns)
+        data = StoreDataPath(store, MetaSliceService(meta), settings)
         meta.router.pack_with(
             Packer(data.transfers.pack_uploader, meta.slice_ids, LoopClock(), settings), settings.buffer_bytes
         )

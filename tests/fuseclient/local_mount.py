@@ -29,7 +29,9 @@ class _AtOnce(Workers):
 
 
 def data_path(meta: LocalMeta, reservation: QuotaReservation | None = None) -> StoreDataPath:
-    return StoreDataPath(MemoryStore(), MetaSliceService(meta, reservation), DataSettings("vol"), threads=_AtOnce("test", 0))
+    service = MetaSliceService(meta, reservation)
+    service.now_ns = time.time_ns  # no frames bring the time of the leader
+    return StoreDataPath(MemoryStore(), service, DataSettings("vol"), threads=_AtOnce("test", 0))
 
 
 def mount(

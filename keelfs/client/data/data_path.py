@@ -8,7 +8,6 @@ in many small extents are compacted in the background (background_compaction.py)
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -61,7 +60,6 @@ class StoreDataPath:
         *,
         cache: BlockCache | None = None,
         clock: Clock | None = None,
-        now_ns: Callable[[], int] = time.time_ns,
         threads: Workers | None = None,
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
@@ -77,18 +75,9 @@ class StoreDataPath:
         self.codec = settings.codec
         self._service = service
         self._clock = clock or LoopClock()
-        self._now_ns = now_ns
         self._cache = cache
         self.transfers = Transfers(
-            store,
-            settings,
-            self._clock,
-            self._missed,
-            cache=cache,
-            group=group,
-            urls=urls,
-            workers=threads,
-            shares=shares,
+            store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads, shares=shares
         )
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self, self._clock)
@@ -108,7 +97,7 @@ class StoreDataPath:
         if known is not None:
             known.refresh(attr)
             return known
-        made = StoredFile(attr, self._settings, self._service, self.transfers, self._now_ns, self._hooks)
+        made = StoredFile(attr, self._settings, self._service, self.transfers, self._hooks)
         self._files[made.ino] = made
         return made
 

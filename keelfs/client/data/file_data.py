@@ -52,13 +52,7 @@ class StoredFile:
     """FileData on an object store and the metadata service."""
 
     def __init__(
-        self,
-        attr: Attr,
-        settings: DataSettings,
-        service: MetaSliceService,
-        transfers: Transfers,
-        now_ns: Callable[[], int],
-        hooks: FileHooks,
+        self, attr: Attr, settings: DataSettings, service: MetaSliceService, transfers: Transfers, hooks: FileHooks
     ) -> None:
         fields = attr.fields
         self.ino = fields.ino
@@ -68,7 +62,6 @@ class StoredFile:
         self._log = None if hooks.log is None else hooks.log(self.ino)
         self._small = None if fields.size else SmallWrites(service.write_back_bytes(self.ino))
         self._service = service
-        self._now_ns = now_ns
         self._settings = settings
         self._transfers = transfers
         self._reader: Reader | None = None  # many files are only written
@@ -77,7 +70,7 @@ class StoredFile:
     def _writer(self) -> Writer:
         hooks, uploader, budget = self._hooks, self._transfers.uploader, self._transfers.budget
         own = WriterHooks(lambda: hooks.dirtied(self), hooks.pressed, self._committed_now, self.relieve)
-        writer = Writer(self.ino, self._settings, self._service, uploader, budget, self._now_ns, own, self._log)
+        writer = Writer(self.ino, self._settings, self._service, uploader, budget, own, self._log)
         small, self._small = self._small, None
         if small is not None:
             writer.adopt(small)
@@ -163,7 +156,7 @@ class StoredFile:
             self._hooks.dirtied(self)
         small.data += data
         budget.take(len(data))
-        small.written_ns = small.mtime_ns = now_ns = self._now_ns()
+        small.written_ns = small.mtime_ns = now_ns = self._service.now_ns()
         small.kill_priv |= kill_priv
         return None if self._log is None else self._log.wrote(offset, data, now_ns, append=False, kill_priv=kill_priv)
 

@@ -102,7 +102,6 @@ class Writer:
         service: MetaSliceService,
         uploader: Uploader,
         budget: WriteBudget,
-        now_ns: Callable[[], int],
         hooks: WriterHooks,
         log: WriteLog | None = None,
     ) -> None:
@@ -111,7 +110,6 @@ class Writer:
         self._service = service
         self._uploader = uploader
         self._budget = budget
-        self._now_ns = now_ns
         self._hooks = hooks
         self._committing = asyncio.Lock()
         self._kill_priv = False
@@ -147,7 +145,7 @@ class Writer:
                 grown += dirty.write(chunk, pos, data[done : done + length], append=append)
                 done += length
         self._budget.take(grown)
-        self.written_ns = self.mtime_ns = self._now_ns()
+        self.written_ns = self.mtime_ns = self._service.now_ns()
         self._kill_priv = self._kill_priv or kill_priv
         if dirty.ready:
             self._submit()

@@ -36,9 +36,10 @@ class Reservation(Protocol):
 
 
 class MetaSliceService:
-    """Errors are FsError. `reservation`: the quota that commits draw on if there are limits."""
+    """Errors are FsError. `reservation`: the quota that commits draw on if there are limits. `now_ns` dates writes."""
 
     def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
+        self.now_ns = client.time.now_ns
         self._client = client
         self._reservation = reservation
 
