@@ -8,15 +8,14 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, Unpack
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
-from keelfs.client.session.meta_client import LeaseRouter, MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
-from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.declaration import Does, Successor
 from keelfs.core.footprint import NOTHING_SEEN
@@ -150,27 +149,29 @@ class RecordedSession(Session):
                 self._changes.submitted(pb.Request.FromString(raw), uniques.get(seqs[number], 0))
 
 
-class RepeatedChanges:
+class RecordedClient(MetaClient):
     """Answers a change from the records if the kernel repeats a request for which an earlier worker has made it.
     `drop_caches` is called first, because that answer may be out of date."""
 
-    def __init__(self, records: VolumeRecords, session: Session) -> None:
+    def __init__(
+        self, records: VolumeRecords, url: VolumeUrl, name: str, session: Session, **options: Unpack[ConnectOptions]
+    ) -> None:
+        super().__init__(url, name, session, **options)
         self.drop_caches: Callable[[], None] = lambda: None
         self._records = records
-        self._session = session
         self._loop = asyncio.get_running_loop()
         self._due: list[tuple[_Answer, pb.Response]] = []
 
-    def intercept(self, request: pb.Request) -> _Answer | None:
-        """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
+    def change(self, request: pb.Request) -> _Answer:
+        """Make a change, unless it is repeated. A new one gets the number of the kernel's request, for RecordedSession."""
         unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
         is_own = kind in _ONCE
         request.id = unique if is_own else 0
         first = requests.repeated(unique, f"{self._records.changes.prefix}{kind}") if is_own and requests.earlier else None
         if first is None:
-            return None
+            return super().change(request)
         if kind in _OPENING and not first.errno:
-            self._session.hold(Attr(first.attr).ino)
+            self.session.hold(Attr(first.attr).ino)
         answer: _Answer = self._loop.create_future()
         if not self._due:
             self._loop.call_soon(self._answer)
@@ -193,22 +194,10 @@ class WorkerSession:
     """Joins a MetaClient to the records. Call `attach` before using `meta`."""
 
     def __init__(
-        self,
-        records: VolumeRecords,
-        url: VolumeUrl,
-        name: str,
-        access: ConnectionSecurity,
-        options: pb.Attach,
-        router: Callable[[MetaClient], LeaseRouter] | None,
-        node: str,
-        *,
-        is_on_trial: bool,
+        self, records: VolumeRecords, url: VolumeUrl, name: str, *, is_on_trial: bool, **options: Unpack[ConnectOptions]
     ) -> None:
         self.session = RecordedSession(records, is_on_trial=is_on_trial)
-        self.repeated = RepeatedChanges(records, self.session)
-        self.meta = MetaClient(
-            url, name, self.session, access=access, options=options, router=router, node=node, intercept=self.repeated.intercept
-        )
+        self.meta = RecordedClient(records, url, name, self.session, **options)
         #: The unanswered changes of earlier workers.
         self.inherited: list[tuple[pb.Request, _Answer]] = []
         #: The session in which earlier workers held their files open; 0 = none.

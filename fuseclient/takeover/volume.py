@@ -63,7 +63,7 @@ class RecordedVolume(VolumeLog):
         records.writes.store = data.store
         records.writes.version_of = lambda ino: file.version if (file := files.cache.files.get(ino)) is not None else 0
         files.locks.log = records
-        session.repeated.drop_caches = files.cache.forget_all
+        session.meta.drop_caches = files.cache.forget_all
         if self.continues:
             await recover(records, session, files, self._released)
         if records.changes.loss_slot is not None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 from fake_meta_service import attr, getattr_of, mkdir, requests_of
@@ -358,7 +359,9 @@ async def test_frames_are_acknowledged_in_order_when_they_are_in_effect() -> Non
 
     events = SessionEvents()
     events.in_effect.subscribe(in_effect)
-    acknowledger = Acknowledger(lambda raw: acknowledged.append(pb.ClientFrame.FromString(raw).acknowledged), events)
+    acknowledger = Acknowledger(
+        Mock(write=lambda raw: acknowledged.append(pb.ClientFrame.FromString(raw).acknowledged)), events
+    )
     waits[2], waits[3] = asyncio.Future(), asyncio.Future()
     for notice in (1, 2, 3, 4):
         acknowledger.take(pb.ServerFrame(notice=notice, notifications=[pb.Notification(inval_inode=pb.InvalInode(ino=notice))]))
@@ -380,7 +383,7 @@ async def test_a_frame_is_acknowledged_when_all_listeners_are_done_and_its_strea
     events, waits = SessionEvents(), [asyncio.Future[None](), asyncio.Future[None]()]
     for wait in (*waits, None):
         events.in_effect.subscribe(lambda notifications, wait=wait: wait)
-    acknowledger = Acknowledger(acknowledged.append, events)
+    acknowledger = Acknowledger(Mock(write=acknowledged.append), events)
     acknowledger.take(pb.ServerFrame(notice=1))
     waits[0].set_result(None)
     for _ in range(5):

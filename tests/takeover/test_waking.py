@@ -11,8 +11,6 @@ from typing import Any
 import pytest
 
 from keelfs.client.files.locks import Key
-from keelfs.client.session.placement import LEADER
-from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.fuseclient.takeover.client import WorkerSession
 from keelfs.fuseclient.takeover.records import VolumeRecords, open_records
@@ -30,7 +28,7 @@ async def test_the_next_holder_knows_that_locks_are_lost_and_writes_are_late(tmp
     async def worker(*, continues: bool) -> AsyncIterator[tuple[VolumeRecords, WorkerSession]]:
         records = open_records(tmp_path, continues=continues)
         url = VolumeUrl.parse(f"keel://{harness.listen}/vol")
-        made = WorkerSession(records.top, url, "mount", ConnectionSecurity(), pb.Attach(), None, LEADER, is_on_trial=continues)
+        made = WorkerSession(records.top, url, "mount", is_on_trial=continues)
         with contextlib.closing(records.slots), pytest.MonkeyPatch.context() as killed:
             yield records.top, made
             killed.setattr(made.session, "end", lambda error, go_on: None)

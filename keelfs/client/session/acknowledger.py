@@ -7,20 +7,21 @@ invalidations and those of all earlier ones are in effect.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.session.events import SessionEvents
+from keelfs.client.session.sender import RequestSender
 from keelfs.protos import meta_pb2 as pb
 
 
 class Acknowledger:
-    """For one stream. `write` sends a frame."""
+    """For one stream."""
 
-    def __init__(self, write: Callable[[bytes], None], events: SessionEvents) -> None:
+    def __init__(self, sender: RequestSender, events: SessionEvents) -> None:
         self._holds_until = 0  # the last notice that concerned a file without a hold
-        self._write = write
+        self._sender = sender
         self._events = events
         self._pending: dict[int, bool] = {}  # notices in order, and whether they are in effect
         self._tasks = BackgroundTasks()
@@ -53,7 +54,7 @@ class Acknowledger:
             del pending[first]
             acknowledged = first
         if acknowledged:
-            self._write(pb.ClientFrame(acknowledged=acknowledged, holds_follow=holds_follow).SerializeToString())
+            self._sender.write(pb.ClientFrame(acknowledged=acknowledged, holds_follow=holds_follow).SerializeToString())
 
 
 async def _all(waits: list[Awaitable[None]]) -> None:

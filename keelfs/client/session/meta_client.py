@@ -79,13 +79,16 @@ class LeaseRouter(Protocol):
     def cancelled(self, answer: asyncio.Future[pb.Response]) -> bool: ...
 
 
-class ConnectOptions(TypedDict):
-    """What the sessions of one client have in common."""
+class ConnectOptions(TypedDict, total=False):
+    """The keyword arguments of MetaClient."""
 
-    access: ConnectionSecurity
-    options: pb.Attach
+    access: ConnectionSecurity | None
+    options: pb.Attach | None
     router: Callable[[MetaClient], LeaseRouter] | None
     node: str
+    timeouts: Timeouts | None
+    clock: Clock | None
+    rng: random.Random | None
 
 
 class Connect(Protocol):
@@ -105,14 +108,12 @@ class MetaClient:
         options: pb.Attach | None = None,
         router: Callable[[MetaClient], LeaseRouter] | None = None,
         node: str = LEADER,
-        intercept: Callable[[pb.Request], asyncio.Future[pb.Response] | None] | None = None,
         timeouts: Timeouts | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """`options`: fields to set in every Attach, such as `consistency`. `router`: with one, the client takes exclusive
-        leases. `node`: see Placement.wish. `intercept` sees each change first; if it returns an answer, the change is not
-        made."""
+        leases. `node`: see Placement.wish."""
         access, timeouts, clock = access or ConnectionSecurity(), timeouts or Timeouts(), clock or LoopClock()
         self.url = url
         self.attachment = Attachment()
@@ -130,9 +131,8 @@ class MetaClient:
         self._name = name
         self._make_router = router
         self._options = options or pb.Attach()
-        self._intercept = intercept
         self._timeouts = timeouts
-        self._visibility = Visibility(lambda request: sender.submit(request, False, None))
+        self._visibility = Visibility(sender)
         session.on_unacknowledged = self._visibility.unacknowledged
         events.attached.subscribe(self._attached)
         events.session_ended.subscribe(self._session_ended)
@@ -146,33 +146,10 @@ class MetaClient:
 
     @classmethod
     async def connect(
-        cls,
-        url: VolumeUrl,
-        name: str,
-        *,
-        access: ConnectionSecurity | None = None,
-        options: pb.Attach | None = None,
-        router: Callable[[MetaClient], LeaseRouter] | None = None,
-        node: str = LEADER,
-        timeouts: Timeouts | None = None,
-        clock: Clock | None = None,
-        rng: random.Random | None = None,
-        limits: FrameLimits | None = None,
+        cls, url: VolumeUrl, name: str, *, limits: FrameLimits | None = None, **options: Unpack[ConnectOptions]
     ) -> Self:
         """Attach to the volume with a new session. Raises ClientError with a complete message for the user."""
-        session = Session(limits or FrameLimits())
-        client = cls(
-            url,
-            name,
-            session,
-            access=access,
-            options=options,
-            router=router,
-            node=node,
-            timeouts=timeouts,
-            clock=clock,
-            rng=rng,
-        )
+        client = cls(url, name, Session(limits or FrameLimits()), **options)
         await client.connector.start()
         return client
 
@@ -218,8 +195,6 @@ class MetaClient:
         return self.router.read(request)
 
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]:
-        if self._intercept is not None and (answer := self._intercept(request)) is not None:
-            return answer
         if self.router is None:
             return self.sender.submit(request, True, self._timeouts.change_s)
         if self.attachment.terms.squash:

@@ -57,7 +57,7 @@ class FrameReceiver:
         self._stream: ClientStream | None = None
         self._outcome: asyncio.Future[StreamEnded | AttachedStream] | None = None
         self._pulse = Pulse()
-        self._acknowledger = Acknowledger(sender.write, events)
+        self._acknowledger = Acknowledger(sender, events)
         self._probe: asyncio.Task[None] | None = None
         self._ticks = Alarm(self._tick, clock)
         self._rest_s = _REST_S
@@ -81,7 +81,7 @@ class FrameReceiver:
         self._stream = stream
         self._outcome = self._loop.create_future()
         self._pulse = Pulse()
-        self._acknowledger = Acknowledger(self._sender.write, self._events)
+        self._acknowledger = Acknowledger(self._sender, self._events)
         self.connected = True
         self._sender.start(stream)
         stream.start(self)

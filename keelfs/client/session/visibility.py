@@ -8,22 +8,21 @@ request, it is sent again after a lost connection.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 
+from keelfs.client.session.sender import RequestSender
 from keelfs.protos import meta_pb2 as pb
 
 
 class Visibility:
-    """`read` sends a request to the service."""
-
-    def __init__(self, read: Callable[[pb.Request], asyncio.Future[pb.Response]]) -> None:
-        self._read = read
+    def __init__(self, sender: RequestSender) -> None:
+        self._sender = sender
         self._asked: dict[int, set[asyncio.Future[pb.Response]]] = {}  # by inode
 
     def unacknowledged(self, ino: int, seq: int) -> None:
         """The change `seq` was answered, but other mounts may still show the old contents."""
-        asked = self._read(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)))
+        asked = self._sender.submit(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)), False, None)
         self._asked.setdefault(ino, set()).add(asked)
         asked.add_done_callback(partial(self._answered, ino))
 
