@@ -56,7 +56,7 @@ from keelfs.objects import ownership
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, ObjectStoreError, store_errors
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStoreError, store_errors
 from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability, VolumeSettings
@@ -188,7 +188,9 @@ async def start_background(
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
     if not read_only and meta.terms.read_write:
-        stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
+        deletes = DeleteWorker(meta, parts.store, meta.settings.objects(config.url.volume), meta.settings.block_bytes)
+        meta.events.deletes_waiting.subscribe(deletes.wake)
+        keep_running(stack, deletes.run())
 
 
 def cross_junctions(
@@ -246,20 +248,6 @@ def cross_junctions(
 
     stack.push_async_callback(close)
     return junctions
-
-
-def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -> DeleteWorker:
-    deletes = DeleteWorker(
-        meta,
-        store,
-        meta.settings.objects(config.url.volume),
-        meta.settings.block_bytes,
-        owner_id=lambda: OwnerId(meta.attachment.cluster, meta.settings.uuid),
-        sessions=lambda: meta.dialer.placement.sessions,
-    )
-    meta.events.deletes_waiting.subscribe(deletes.wake)
-    deletes.start()
-    return deletes
 
 
 _LOCAL_ADVICE: Final = (

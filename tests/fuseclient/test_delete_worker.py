@@ -6,21 +6,21 @@ import asyncio
 import errno
 import random
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from keelfs.base.clock import Timer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.data.delete_worker import BATCH_SLICES, DeleteWorker
 from keelfs.client.session.attachment import Attachment
 from keelfs.objects.layout import ObjectNames, Origin
 from keelfs.objects.object_store import ObjectDenied, ObjectInfo, ObjectStoreError
-from keelfs.objects.ownership import OwnerId
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
 
 BLOCK = 1 << 20
-OWNER_ID = OwnerId("cluster", "uuid")
 
 
 class Queue:
@@ -28,6 +28,7 @@ class Queue:
 
     def __init__(self) -> None:
         self.attachment = Attachment(volume_id=9)
+        self.dialer = Mock(placement=Mock(sessions=1))
         self.waiting: dict[int, pb.PendingDeletion] = {}
         self.assigned: set[int] = set()
         self.takes = 0
@@ -102,12 +103,12 @@ class PatientClock:
 class Bench:
     def __init__(self) -> None:
         self.queue, self.store, self.clock = Queue(), Store(), PatientClock()
+        self.tasks = BackgroundTasks()
         self.worker = DeleteWorker(
             self.queue,
             self.store,  # type: ignore[arg-type]
             ObjectNames("data"),
             BLOCK,
-            owner_id=lambda: OWNER_ID,
             clock=self.clock,
             rng=random.Random(1),
         )
@@ -117,13 +118,13 @@ class Bench:
 async def bench() -> AsyncIterator[Bench]:
     bench = Bench()
     yield bench
-    await bench.worker.close()
+    await bench.tasks.close()
 
 
 async def test_every_object_of_a_slice_is_deleted_then_it_is_reported(bench: Bench) -> None:
     bench.queue.add(1_234_567, 2 * BLOCK + 5)
     bench.queue.add(42, 7)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert bench.store.calls == [
         [
@@ -138,7 +139,7 @@ async def test_every_object_of_a_slice_is_deleted_then_it_is_reported(bench: Ben
 
 
 async def test_it_sleeps_until_woken(bench: Bench) -> None:
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: bench.queue.takes == 1)
     bench.queue.add(5, 1)
     bench.worker.wake()
@@ -150,7 +151,7 @@ async def test_a_store_that_is_away_leaves_everything_in_the_queue_and_is_tried_
     bench.store.error = lambda keys: ObjectStoreError("refused", transient=True)
     bench.queue.add(1, 1)
     bench.queue.add(2, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     for failures in range(1, 5):
         await until(lambda: len(bench.clock.slept) == failures)  # noqa: B023
         assert set(bench.queue.waiting) == {1, 2}
@@ -169,7 +170,7 @@ async def test_one_bad_object_does_not_keep_the_rest(bench: Bench) -> None:
     bench.store.error = lambda keys: ObjectDenied("no") if any("/2_" in key for key in keys) else None
     for slice_id in (1, 2, 3):
         bench.queue.add(slice_id, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: bench.clock.slept)
     assert set(bench.queue.waiting) == {2}
 
@@ -177,7 +178,7 @@ async def test_one_bad_object_does_not_keep_the_rest(bench: Bench) -> None:
 async def test_any_other_failure_of_the_store_fails_closed_too(bench: Bench) -> None:
     bench.store.error = lambda keys: RuntimeError("a defect")
     bench.queue.add(1, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: bench.clock.slept)
     assert set(bench.queue.waiting) == {1}
 
@@ -185,7 +186,7 @@ async def test_any_other_failure_of_the_store_fails_closed_too(bench: Bench) -> 
 async def test_an_error_of_the_service_is_waited_out(bench: Bench) -> None:
     bench.queue.error = errno.EIO
     bench.queue.add(1, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: bench.clock.slept)
     assert bench.store.calls == []
     bench.queue.error = 0
@@ -198,7 +199,7 @@ async def test_nothing_of_another_volume_or_of_impossible_size_is_touched(bench:
     bench.queue.add(1, 1, volume_id=8)
     bench.queue.add(2, (64 << 20) + 1)
     bench.queue.add(3, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: bench.clock.slept)
     assert bench.store.calls == [["data/chunks/0/0/3_0_1"]]
     assert set(bench.queue.waiting) == {1, 2}
@@ -206,7 +207,7 @@ async def test_nothing_of_another_volume_or_of_impossible_size_is_touched(bench:
 
 async def test_a_slice_without_objects_is_just_reported(bench: Bench) -> None:
     bench.queue.add(1, 0)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert bench.store.calls == []
 
@@ -219,21 +220,19 @@ async def test_what_another_volume_needs_stays_and_counts_as_done(bench: Bench) 
         bench.store,  # type: ignore[arg-type]
         ObjectNames("data", origins),
         BLOCK,
-        owner_id=lambda: OWNER_ID,
         clock=bench.clock,
     )
     bench.store.notes = ["data/shared/ab_10", "data/shared/cd_20", "old/shared/ef_5"]
     for slice_id in (10, 20, 21, borrowed | 1, own | 5, own | 6):
         bench.queue.add(slice_id, 1)
-    worker.start()
+    bench.tasks.start(worker.run())
     await until(lambda: not bench.queue.waiting)
-    await worker.close()
     assert bench.store.calls == [["data/chunks/0/0/21_0_1", "old/chunks/0/0/6_0_1"]]
 
 
 async def test_a_note_that_cannot_be_read_keeps_everything(bench: Bench) -> None:
     bench.store.notes = ["data/shared/of a newer program"]
     bench.queue.add(10**9, 1)
-    bench.worker.start()
+    bench.tasks.start(bench.worker.run())
     await until(lambda: not bench.queue.waiting)
     assert bench.store.calls == []

@@ -10,8 +10,9 @@ There is one task, woken by DeletesWaiting and by a slow poll, and one thread fo
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
@@ -22,19 +23,18 @@ from keelfs.base.retry import Backoff, RetryPolicy
 from keelfs.objects import ownership
 from keelfs.objects.layout import ObjectNames, object_keys
 from keelfs.objects.object_store import ObjectStore, ObjectStoreError
+from keelfs.objects.ownership import OwnerId
 from keelfs.objects.slices import CHUNK_BYTES
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
     from keelfs.client.session.meta_client import MetaClient
-    from keelfs.objects.ownership import OwnerId
 
 POLL_S: Final = 30.0
 _POLLING: Final = 128  # with more sessions, each one polls less often
 #: Slices per batch. A batch must be finished before its assignment expires.
 BATCH_SLICES: Final = 64
 _RETRY: Final = RetryPolicy(1.0, 60.0, jitter=0.5)
-CLOSE_S: Final = 5.0
 
 _log = get_logger(__name__)
 
@@ -45,7 +45,7 @@ def poll_s(sessions: int) -> float:
 
 
 class DeleteWorker:
-    """Call `start`, then `wake` whenever slices may be waiting (the event `deletes_waiting`), and finally `close`."""
+    """Run `run` in a task, and call `wake` whenever slices may be waiting (the event `deletes_waiting`)."""
 
     def __init__(
         self,
@@ -54,64 +54,50 @@ class DeleteWorker:
         objects: ObjectNames,
         block_bytes: int,
         *,
-        owner_id: Callable[[], OwnerId],
-        sessions: Callable[[], int] = int,
         clock: Clock | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        """`owner_id`: the current owner of the volume's objects, for which this worker deletes. `sessions`: of the cluster."""
         self.deleted = 0  # slices reported gone
         self._client = client
         self._store = store
         self._objects = objects
         self._block_bytes = block_bytes
-        self._owner_id = owner_id
-        self._sessions = sessions
         self._clock = clock or LoopClock()
         self._backoff = Backoff(_RETRY, rng=rng)
         self._woken = asyncio.Event()
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keelfs-delete")
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name="delete worker")
 
     def wake(self) -> None:
         """Slices may be waiting. Never blocks."""
         self._woken.set()
 
-    async def close(self) -> None:
-        """Stop. Deletions under way may or may not finish; the queue keeps what is left."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task], timeout=CLOSE_S)
-        self._thread.shutdown(wait=False, cancel_futures=True)
-
-    async def _run(self) -> None:
-        while True:
-            self._woken.clear()
-            try:
-                finished, failed = await self._work_off_batch()
-            except FsError as error:
-                _log.warning("cannot delete the objects of deleted files yet: the metadata service refused", why=str(error))
-                finished, failed = 0, 1
-            except Exception:
-                _log.exception("cannot delete the objects of deleted files yet")
-                finished, failed = 0, 1
-            if failed:
-                await self._clock.sleep(self._backoff.next())
-            else:
-                self._backoff.reset()
-                if not finished:
-                    await self._wait()
-
-    async def _wait(self) -> None:
-        """Wait until woken or until the next poll."""
-        timer = self._clock.call_later(poll_s(self._sessions()), self._woken.set)
+    async def run(self) -> None:
+        """Work until cancelled. Deletions under way then may or may not finish; the queue keeps what is left."""
         try:
-            await self._woken.wait()
+            while True:
+                await self._round()
         finally:
-            timer.cancel()
+            self._thread.shutdown(wait=False, cancel_futures=True)
+
+    async def _round(self) -> None:
+        """Work off one batch. Then pause if it has failed, or wait for slices if there were none."""
+        self._woken.clear()
+        try:
+            finished, failed = await self._work_off_batch()
+        except FsError as error:
+            _log.warning("cannot delete the objects of deleted files yet: the metadata service refused", why=str(error))
+            finished, failed = 0, 1
+        except Exception:
+            _log.exception("cannot delete the objects of deleted files yet")
+            finished, failed = 0, 1
+        if failed:
+            await self._clock.sleep(self._backoff.next())
+            return
+        self._backoff.reset()
+        if not finished:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(poll_s(self._client.dialer.placement.sessions)):  # noqa: TID251  # no operation runs this
+                    await self._woken.wait()
 
     async def _work_off_batch(self) -> tuple[int, int]:
         """Take some slices and delete their objects. Returns how many are gone, and how many have to be retried."""
@@ -120,8 +106,9 @@ class DeleteWorker:
         refused = len(assigned.pending_deletions) - len(pending)
         if not pending:
             return 0, refused
+        owner_id = OwnerId(self._client.attachment.cluster, self._client.attachment.settings.uuid)
         gone = await asyncio.get_running_loop().run_in_executor(
-            self._thread, delete_slices, self._store, self._objects, self._block_bytes, self._owner_id(), pending
+            self._thread, delete_slices, self._store, self._objects, self._block_bytes, owner_id, pending
         )
         if gone:
             await self._client.change(pb.Request(finish_deletes=pb.FinishDeletes(slices=gone)))
