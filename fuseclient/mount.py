@@ -401,7 +401,7 @@ async def _kernel_driver(
         return
     mounted = await asyncio.to_thread(kernel_mount.mount, config.mountpoint, options)
     try:
-        driver = KernelDriver(mounted.fd, operations, chosen, unmount=mounted.unmount, meter=meter)
+        driver = KernelDriver(mounted.fd, operations, chosen, mount=mounted, meter=meter)
         async with BackgroundTasks() as tasks:
             tasks.start(_read_ahead(driver, mounted))
             yield driver

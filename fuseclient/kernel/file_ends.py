@@ -19,13 +19,14 @@ EINTR, not zeros.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final
 
 from keelfs.fuseclient.kernel.callers import is_busy
 from keelfs.fuseclient.kernel.page_drops import PageDrops
+from keelfs.fuseclient.kernel.replies import inval_inode
 
 #: How long a step of a round waits after its last event. Other mounts' changes wait as long.
 DEFER_S: Final = 0.4
@@ -67,12 +68,11 @@ class _Round:
 
 
 class FileEnds:
-    """For the files of one mount, by node id. `drop` returns the notification that drops a file's pages."""
+    """For the files of one mount, by node id."""
 
-    def __init__(self, pages: PageDrops, drop: Callable[[int], bytes]) -> None:
+    def __init__(self, pages: PageDrops) -> None:
         self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have
         self._pages = pages
-        self._drop = drop
         self._rounds: dict[int, _Round] = {}
 
     def changed(self, nodeid: int, old_size: int) -> None:
@@ -135,7 +135,7 @@ class FileEnds:
     def _begin_round(self, nodeid: int) -> _Round:
         loop = asyncio.get_running_loop()
         begun = self._rounds[nodeid] = _Round(monotonic(), loop.create_future())
-        self._pages.defer(nodeid, self._drop(nodeid))
+        self._pages.defer(nodeid, inval_inode(nodeid, data=True))
         loop.call_soon(self._look, nodeid)
         return begun
 

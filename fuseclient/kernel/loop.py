@@ -9,7 +9,7 @@ A caller that is killed while it waits is released (waiting.py), and the operati
 Threads send the long answers to READ, because the kernel copies the data in the sender's system call.
 
 The driver does not own the mount. `serve` returns when the kernel closes the connection, that is after an unmount. `stop`
-unmounts first if it was given a function for that.
+unmounts first if it was given the mount.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from keelfs.fuseclient.kernel import codec, replies, unseen
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.blocked_drops import Blockers
 from keelfs.fuseclient.kernel.codec import ProtocolError
+from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import (
     MAX_WRITE_BYTES,
     DriverOptions,
@@ -98,15 +99,14 @@ class KernelDriver:
         operations: Operations,
         options: DriverOptions | None = None,
         *,
-        unmount: Callable[[], None] | None = None,
+        mount: KernelMount | None = None,
         meter: RequestMeter | None = None,
     ) -> None:
-        """`unmount` blocks until the mountpoint is free; `stop` calls it from a thread."""
         self.ready = asyncio.Event()
         self.agreed: Negotiated | None = None
         self._fd = fd
         self._options = options or DriverOptions()
-        self._unmount = unmount
+        self._mount = mount
         totals = None if meter is None else meter.totals
         self._port = RouteContext(operations, fd, suid=self._options.suid, totals=totals, nodes=self._options.nodes)
         self._meter = meter
@@ -173,11 +173,11 @@ class KernelDriver:
             await self._wind_up()
 
     async def stop(self) -> None:
-        """Unmount, if a function for that was given, and end `serve`. Operations under way get `stop_grace_s` to finish."""
-        if self._unmount is not None:
+        """Unmount, if the driver was given the mount, and end `serve`. Operations under way get `stop_grace_s` to finish."""
+        if self._mount is not None:
             try:
                 async with asyncio.timeout(self._options.stop_grace_s):  # noqa: TID251  # no operation runs this
-                    await asyncio.to_thread(self._unmount)
+                    await asyncio.to_thread(self._mount.unmount)
             except TimeoutError:
                 log.warning("the unmount did not end within %s s", self._options.stop_grace_s)
             except ClientError as error:

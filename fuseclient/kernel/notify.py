@@ -40,7 +40,7 @@ from keelfs.fuseclient.kernel.file_ends import FileEnds
 from keelfs.fuseclient.kernel.invalid_inodes import InvalidInodes
 from keelfs.fuseclient.kernel.nodes import NodeTable
 from keelfs.fuseclient.kernel.page_drops import PageDrops, complete_threadsafe
-from keelfs.fuseclient.kernel.protocol import Notify
+from keelfs.fuseclient.kernel.replies import inval_entry, inval_inode, inval_range, store_nothing
 from keelfs.protos.lease_times import CACHED_S
 
 #: Of a driver that does not track the kernel's names. Further ones are left to expire.
@@ -50,29 +50,6 @@ _TRY_AGAIN_S: Final = 0.001
 _GONE: Final = frozenset((errno.ENODEV, errno.ECONNABORTED, errno.ENOTCONN, errno.EPERM, errno.EBADF))
 
 log = get_logger(__name__)
-
-
-def inval_inode(nodeid: int, *, data: bool) -> bytes:
-    """Invalidates an inode's attributes, and with `data` all pages. To the kernel, a negative offset means attributes only."""
-    return inval_range(nodeid, 0 if data else -1, 0)
-
-
-def inval_range(nodeid: int, offset: int, length: int) -> bytes:
-    """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
-    return _message(Notify.INVAL_INODE, p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length))
-
-
-def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
-    return _message(Notify.INVAL_ENTRY, p.NOTIFY_INVAL_ENTRY_OUT.pack(parent, len(name), flags) + name + b"\0")
-
-
-def store_nothing(nodeid: int) -> bytes:
-    """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
-    return _message(Notify.STORE, p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0))
-
-
-def _message(kind: Notify, body: bytes) -> bytes:
-    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(body), kind, 0) + body
 
 
 class NotifyChannel(Protocol):
@@ -176,7 +153,7 @@ class KernelNotifier:
         self._ranges = PageDrops(self._write)  # with threads of its own, because those of `pages` may all be blocked
         self.names = NameNotifier(self._write)
         self.former_names = NameNotifier(self._write)  # a lookup waits for these, and its lock may block the thread of `names`
-        self.ends = FileEnds(self.pages, partial(inval_inode, data=True))
+        self.ends = FileEnds(self.pages)
         self.invalidated: Overtakes[int] = Overtakes()  # includes inodes that the kernel is about to learn of
         self.invalid = InvalidInodes()
         self.blockers: Callable[[int], Blockers] = lambda ino: Blockers()  # set by the driver

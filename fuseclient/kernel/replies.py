@@ -1,4 +1,4 @@
-"""Encodes replies to the kernel. No I/O.
+"""Encodes replies and notifications to the kernel. No I/O.
 
 `Replies` holds the cache lifetimes of one mount, packed once. Frequent replies are joined from a few small pieces: the kernel's
 struct fuse_attr is the first part of our own attributes (protos/attr_layout.py), and is copied without unpacking.
@@ -255,3 +255,26 @@ class Replies:
                 pieces.append(raw[:8] + self._rest(raw) + raw[:88] + _DIRENT(ino, cookie, len(name), kind) + name + padding)
                 referenced.append((name, attr))
         return ReaddirPlusReply(b"".join(pieces), referenced)
+
+
+def inval_inode(nodeid: int, *, data: bool) -> bytes:
+    """Invalidates an inode's attributes, and with `data` all pages. To the kernel, a negative offset means attributes only."""
+    return inval_range(nodeid, 0 if data else -1, 0)
+
+
+def inval_range(nodeid: int, offset: int, length: int) -> bytes:
+    """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
+    return _notification(p.Notify.INVAL_INODE, p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length))
+
+
+def inval_entry(parent: int, name: bytes, flags: int) -> bytes:
+    return _notification(p.Notify.INVAL_ENTRY, p.NOTIFY_INVAL_ENTRY_OUT.pack(parent, len(name), flags) + name + b"\0")
+
+
+def store_nothing(nodeid: int) -> bytes:
+    """A notification without effect, which gets ENOENT if the kernel does not have the inode."""
+    return _notification(p.Notify.STORE, p.NOTIFY_STORE_OUT.pack(nodeid, 0, 0))
+
+
+def _notification(kind: p.Notify, body: bytes) -> bytes:
+    return p.OUT_HEADER.pack(p.OUT_HEADER_BYTES + len(body), kind, 0) + body

@@ -16,6 +16,7 @@ from keelfs.client.statistics.meter import RequestMeter
 from keelfs.fuseclient.kernel import codec
 from keelfs.fuseclient.kernel import protocol as p
 from keelfs.fuseclient.kernel.loop import KernelDriver
+from keelfs.fuseclient.kernel.mount import KernelMount
 from keelfs.fuseclient.kernel.negotiation import DriverOptions, Negotiated
 from keelfs.fuseclient.kernel.protocol import Opcode
 from keelfs.fuseclient.kernel.routes import OnSignal, Reply, Route, RouteContext
@@ -54,11 +55,11 @@ class RecordingDriver(KernelDriver):
         records: TakeoverRecords,
         tree: RecordedTree,
         *,
-        unmount: Callable[[], None] | None,
+        mount: KernelMount | None,
         meter: RequestMeter | None,
     ) -> None:
         self._resends = connection.resends
-        super().__init__(connection.fd, operations, options, unmount=unmount, meter=meter)
+        super().__init__(connection.fd, operations, options, mount=mount, meter=meter)
         if not self._resends:
             self._read_into(connection.buffer)
             self._senders = None  # a successor would know nothing of an answer that waited for its thread

@@ -172,13 +172,7 @@ class Worker:
         mounted.set_read_ahead()
         is_owner = self._replace_holder is not None
         driver = RecordingDriver(
-            connection,
-            operations,
-            chosen,
-            self.records,
-            self.tree,
-            unmount=mounted.unmount if is_owner else None,
-            meter=meter,
+            connection, operations, chosen, self.records, self.tree, mount=mounted if is_owner else None, meter=meter
         )
         driver.begin(saved.agreed, continues=self.continues)
         self.tree.resume()

@@ -39,7 +39,7 @@ from keelfs.client.files.set_aside import SetAsideFiles, SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import TreeLog, VolumeClient
+from keelfs.client.junctions.volumes import AttachedVolumes, TreeLog, VolumeClient
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
@@ -240,7 +240,7 @@ def cross_junctions(
             await own_log.recover(own_parts.data, own_parts.keyring, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
 
-    junctions = Junctions(top, start, tree_log)
+    junctions = Junctions(AttachedVolumes(top, start, tree_log))
 
     async def close() -> None:
         await junctions.volumes.close()

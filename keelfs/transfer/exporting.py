@@ -14,7 +14,7 @@ import errno
 import os
 import posixpath
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -46,11 +46,11 @@ _KINDS: Final = {
 class _Contents:
     """Reads an open file, and fails if it changes meanwhile. `attr`: after it was opened."""
 
-    def __init__(self, tree: TransferTree, file: FileHandle, attr: Attr, advance: Callable[[int], None]) -> None:
+    def __init__(self, tree: TransferTree, file: FileHandle, attr: Attr, report: TransferReport) -> None:
         self._tree = tree
         self._file = file
         self._fields = attr.fields
-        self._advance = advance
+        self._report = report
 
     async def read(self, offset: int, length: int) -> list[Buffer]:
         """Views of the client's buffers: joining them would copy every byte."""
@@ -60,7 +60,7 @@ class _Contents:
         now = (await self._tree.attributes(self._file)).fields
         if sum(map(len, pieces)) != end - offset or now.data_version != self._fields.data_version:
             raise Skipped("the file changed during the export")
-        self._advance(end - offset)
+        self._report.advance(end - offset)
         return pieces
 
 
@@ -190,7 +190,7 @@ class Export:
         """Returns the size."""
         with await self._tree.open(ino) as file:
             attr = await self._tree.attributes(file)
-            contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size
+            contents, size = _Contents(self._tree, file, attr, self._report), attr.fields.size
             if size <= uploads.PART_BYTES:
                 await self._threads.run(partial(uploads.put, self._bucket, key, await contents.read(0, size), mtime_of(attr)))
             else:

@@ -15,7 +15,7 @@ from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import VolumeClient
+from keelfs.client.junctions.volumes import AttachedVolumes, VolumeClient
 from keelfs.client.lease.router import Router
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
@@ -83,7 +83,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
             stack.callback(records.slots.close)
             log = RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True)
             log.begin_serving = lambda name: None
-            made = Junctions(VolumeClient(top.one.meta, top.one.fs, top.one.fs), start, log)
+            made = Junctions(AttachedVolumes(VolumeClient(top.one.meta, top.one.fs, top.one.fs), start, log))
             stack.callback(made.volumes._watching.cancel)
             return made
 

@@ -51,7 +51,7 @@ class LiveMount:
     def _serve(self) -> None:
         async def main() -> None:
             self.loop = asyncio.get_running_loop()
-            self.driver = KernelDriver(self.mounted.fd, self.toy, self._options, unmount=self.mounted.unmount)
+            self.driver = KernelDriver(self.mounted.fd, self.toy, self._options, mount=self.mounted)
             serving = asyncio.ensure_future(self.driver.serve())
             await self.driver.ready.wait()
             self.mounted.set_read_ahead()

@@ -20,7 +20,7 @@ async def test_the_kernel_learns_the_lowest_end_before_any_other_read_is_answere
     busy, pages = {LOW, HIGH}, Mock()
     monkeypatch.setattr(file_ends, "is_busy", busy.__contains__)
     monkeypatch.setattr(file_ends, "DEFER_S", 3600)
-    ends = FileEnds(pages, Mock())
+    ends = FileEnds(pages)
     ends.changed(NODE, 100 * PAGE)
 
     async def verdict(offset: int) -> bool:
@@ -48,7 +48,7 @@ async def test_a_round_lasts_while_a_repetition_waits_for_its_next_page(monkeypa
     """The round ended because the reader was asleep. Its last page was then refused, and the program got EINTR."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: False)
     monkeypatch.setattr(file_ends, "DEFER_S", 3600)
-    ends, pid = FileEnds(Mock(), Mock()), 42
+    ends, pid = FileEnds(Mock()), 42
     ends.changed(NODE, 100 * PAGE)
     assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False  # the read-ahead
     assert ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True
@@ -63,7 +63,7 @@ async def test_a_reader_that_repeats_one_page_does_not_prolong_a_round(monkeypat
     """For that time, other programs read old pages, and the change of the other mount waited."""
     monkeypatch.setattr(file_ends, "is_busy", lambda pid: True)
     monkeypatch.setattr(file_ends, "DEFER_S", 0.05)
-    ends, pid = FileEnds(Mock(), Mock()), 42
+    ends, pid = FileEnds(Mock()), 42
     ends.changed(NODE, 100 * PAGE)
     assert ends.may_answer(NODE, 0, 4 * PAGE, PAGE + 1, pid) is False
     await until(lambda: ends.may_answer(NODE, 0, PAGE, PAGE, pid) is True and not ends.is_deferred(NODE))

@@ -173,7 +173,7 @@ async def main():
     except ClientError as error:
         print(error)
     mounted = mount(sys.argv[1], MountOptions(allow_other=False))
-    driver = KernelDriver(mounted.fd, ToyFilesystem(), unmount=mounted.unmount)
+    driver = KernelDriver(mounted.fd, ToyFilesystem(), mount=mounted)
     serving = asyncio.ensure_future(driver.serve())
     await driver.ready.wait()
     mounted.set_read_ahead()

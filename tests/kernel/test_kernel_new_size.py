@@ -23,7 +23,7 @@ import pytest
 from live_mount import DEADLINE_S, LiveMount
 
 from keelfs.fuseclient.kernel import file_ends
-from keelfs.fuseclient.kernel.notify import inval_inode
+from keelfs.fuseclient.kernel.replies import inval_inode
 from tests.waiting import let_pass, wait_for
 
 pytestmark = pytest.mark.fuse

@@ -75,7 +75,7 @@ async def test_the_parent_of_a_nested_junction_is_found_in_a_closed_volume(
     top, client = MagicMock(), MagicMock(has_ended=False, close=AsyncMock())
     top.meta.url.volume, client.files.root, client.files.check_lease = "top", 100, lambda: None
     top.operations.attributes.getattr = client.operations.attributes.getattr = lambda ino, _: attr_of(ino)
-    junctions = Junctions(top, AsyncMock(return_value=client), tree_of(reopen()))
+    junctions = Junctions(AttachedVolumes(top, AsyncMock(return_value=client), tree_of(reopen())))
     found = await result_of(junctions.names.lookup(101, b"..", Caller(0, 0, 0)))
     await junctions.volumes.close()
     assert found == attr_of(5)

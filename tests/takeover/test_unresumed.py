@@ -19,6 +19,7 @@ import pytest
 from keelfs.base.errors import FsError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.junctions.routing import Junctions
+from keelfs.client.junctions.volumes import AttachedVolumes
 from keelfs.fuseclient.kernel.negotiation import DriverOptions
 from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
@@ -110,9 +111,11 @@ async def test_a_sync_of_the_mount_fails_while_changes_wait_in_the_records(tmp_p
         records.add("v").writes.file(7).wrote(0, memoryview(b"unsaved"), 0, append=False, kill_priv=False)
         top = MagicMock(**{"operations.syncfs": AsyncMock()})
         junctions = Junctions(
-            top,
-            AsyncMock(side_effect=FsError(errno.ENOKEY, "no key")),
-            RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True),
+            AttachedVolumes(
+                top,
+                AsyncMock(side_effect=FsError(errno.ENOKEY, "no key")),
+                RecordedTree(records, RecordedVolume(records.top, continues=True), is_proven=True),
+            )
         )
         junctions.recall(7, "v")
         with pytest.raises(FsError, match="no key"):

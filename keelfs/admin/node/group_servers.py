@@ -23,9 +23,10 @@ from keelfs.metaserver.store.errors import StoreError
 from keelfs.raft.errors import ReplicationError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Sequence
 
     from keelfs.admin.node.group_keeper import ClusterLayout, GroupKeeper
+    from keelfs.base.background import ReadyPipe
     from keelfs.metaserver.config import ServerConfig
     from keelfs.metaserver.server import Server
 
@@ -37,19 +38,19 @@ _READY_S: Final = 60.0  # systemd must not stop the first group because another 
 
 
 class GroupServers:
-    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is called once, when
+    """Implements group_keeper.FirstGroup. `arguments`, `metrics`: those of this `keelfs server`. `ready` is told once, when
     each group that the node knows at its start serves or has failed to start, or after _READY_S."""
 
     layout: ClusterLayout
     _server: Server
     _loop: asyncio.AbstractEventLoop
 
-    def __init__(self, config: ServerConfig, arguments: Sequence[str], metrics: str, ready: Callable[[], None]) -> None:
+    def __init__(self, config: ServerConfig, arguments: Sequence[str], metrics: str, ready: ReadyPipe) -> None:
         self.data = config.data_dir.absolute()
         self.settings = _settings(config)
         self._arguments = arguments
         self._metrics = metrics
-        self._ready: Callable[[], None] | None = ready
+        self._ready: ReadyPipe | None = ready
         self._keepers: dict[int, GroupKeeper] = {}
         self._ending = threading.Event()
         self._stops = False
@@ -112,7 +113,7 @@ class GroupServers:
                     _log.error("the other Raft groups cannot be started", reason=told)
             is_starting = is_creating or any(one.is_starting for one in self._keepers.values())
             if self._ready is not None and (not is_starting or self._loop.time() > until_s):
-                self._ready()
+                self._ready.tell()
                 self._ready = None
             await asyncio.sleep(_LOOK_S)
 

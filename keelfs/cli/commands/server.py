@@ -215,7 +215,7 @@ def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
     from keelfs.admin.node.group_servers import GroupServers
     from keelfs.metaserver.server import serve
 
-    groups = GroupServers(config, sys.argv[1:], metrics, ready.tell)
+    groups = GroupServers(config, sys.argv[1:], metrics, ready)
     measured = _metrics(metrics, lambda: config.group == 1 and groups.is_missed())
 
     @contextlib.asynccontextmanager

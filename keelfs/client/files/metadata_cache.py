@@ -77,7 +77,7 @@ class MetadataCache:
         self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
-        self.repeated_lookups = RepeatedLookups(meta.release)
+        self.repeated_lookups = RepeatedLookups(meta)
         #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         self._expires_soon = kernel_ttl_s <= _SOON_S

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from typing import Final
 
 from keelfs.base.bounded import BoundedMap
+from keelfs.client.session.meta_api import MetaApi
 
 #: How long a process is expected to repeat its lookup, and how long the result is held. It takes milliseconds on an idle
 #: machine.
@@ -22,10 +22,8 @@ _PIDS_MAX: Final = 1000
 
 
 class RepeatedLookups:
-    """`release` gives up one hold of the session on an inode."""
-
-    def __init__(self, release: Callable[[int], None]) -> None:
-        self._release = release
+    def __init__(self, meta: MetaApi) -> None:
+        self._meta = meta
         self._held: dict[int, asyncio.TimerHandle] = {}
         # Processes that are expected to repeat a lookup, and until when.
         self.pids: BoundedMap[int, float] = BoundedMap(_PIDS_MAX)
@@ -49,7 +47,7 @@ class RepeatedLookups:
         before = self._held.get(ino)
         if before is not None:
             before.cancel()
-            self._release(ino)
+            self._meta.release(ino)
         self._held[ino] = asyncio.get_running_loop().call_later(HOLD_S, self._let_go, ino)
 
     def has_found(self, ino: int, pid: int) -> bool:
@@ -64,4 +62,4 @@ class RepeatedLookups:
 
     def _let_go(self, ino: int) -> None:
         del self._held[ino]
-        self._release(ino)
+        self._meta.release(ino)

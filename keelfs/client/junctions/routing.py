@@ -22,7 +22,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, as_junction, parent_of, shown_at
 from keelfs.client.files.open_files import DirHandle
-from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction, TreeLog, VolumeClient, VolumeKernel
+from keelfs.client.junctions.volumes import AttachedVolume, AttachedVolumes, Junction, VolumeClient, VolumeKernel
 from keelfs.client.operations import (
     PART_OF,
     AttrChanges,
@@ -94,7 +94,7 @@ class _Listings(ListingOperations, Protocol):
 
 
 class Junctions:
-    """Implements Operations. `start`: see AttachedVolumes."""
+    """Implements Operations."""
 
     names: _Names
     attributes: _Attributes
@@ -102,9 +102,10 @@ class Junctions:
     locks: LockOperations
     listings: _Listings
 
-    def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
+    def __init__(self, volumes: AttachedVolumes) -> None:
+        top = volumes.clients()[0]
         first = top.operations
-        self.volumes = AttachedVolumes(top, start, log)
+        self.volumes = volumes
         self.root, self.acl = first.root, first.acl
         self.entry_ttl_s, self.attr_ttl_s = first.entry_ttl_s, first.attr_ttl_s
         self.check_lease = first.check_lease
