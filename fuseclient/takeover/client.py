@@ -10,6 +10,7 @@ import errno
 from collections.abc import Callable, Iterable
 from typing import Final, Unpack
 
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
@@ -207,6 +208,7 @@ class WorkerSession:
         self._router = self.meta.router if isinstance(self.meta.router, Router) else None
         self._saved = records.changes.session
         self._created = [] if self._saved is None else self._restore(self._saved)
+        self._releasing = Alarm(self._release_created)
         self._is_attached = False
         if self._router is not None:
             self._record_leases(self._router)
@@ -228,7 +230,7 @@ class WorkerSession:
                 if self._is_on_trial and not self._was_waking:  # the servers have refused to wake the session
                     self._records.end_waking()
                 raise
-            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, self._created)
+            self._releasing.set(_CREATED_S)
         self._is_attached = True
 
     def report_loss(self) -> None:
@@ -258,19 +260,19 @@ class WorkerSession:
             self.meta.hold(ino)
         return created
 
-    def _release_created(self, created: list[int]) -> None:
+    def _release_created(self) -> None:
         if self.meta.sender.error is not None:  # the session is over
             return
         if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
-            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
+            self._releasing.set(_CREATED_S)
             return
         for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
             is_leased = self._router is not None and request.at_ns
             if request.WhichOneof("op") in _OPENING and not is_leased and answer.exception() is None:
-                created.append(Attr(answer.result().attr).ino)
+                self._created.append(Attr(answer.result().attr).ino)
         self.inherited = []
         if self.session.id == self.inherited_id and not self.session.was_dormant:
-            for ino in created:
+            for ino in self._created:
                 self.meta.release(ino)
 
     def _record_leases(self, router: Router) -> None:

@@ -12,6 +12,7 @@ import uvicorn
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from keelfs.base import descriptor_limit
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import FsError
 from keelfs.web_server import http_config
 
@@ -57,7 +58,7 @@ class _Connection(H11Protocol):
         self.conn = self._parser = _Parser(h11.SERVER, HEADERS_MAX)
         self.app_state = {"transport": transport, "want_body": self._want_body}
         self.waiting = self.loop.call_later(SILENCE_S, self._end_if_idle)
-        self._unread: asyncio.TimerHandle | None = None
+        self._unread, self._stopping = Alarm(transport.abort), Alarm(transport.abort)
         if len(self.connections) > CONNECTIONS_MAX:  # a request without a key is answered at once, and then idle
             idle = (one for one in self.connections if isinstance(one, _Connection) and one.is_idle())
             min(idle, key=lambda one: one.waiting.when(), default=self).transport.abort()
@@ -85,22 +86,21 @@ class _Connection(H11Protocol):
         super().on_response_complete()
 
     def pause_writing(self) -> None:
-        self._unread = self.loop.call_later(SILENCE_S, self.transport.abort)
+        self._unread.set(SILENCE_S)
         super().pause_writing()
 
     def resume_writing(self) -> None:
-        if self._unread is not None:
-            self._unread.cancel()
+        self._unread.cancel()
         super().resume_writing()
 
     def shutdown(self) -> None:
-        self.loop.call_later(STOP_S, self.transport.abort)
+        self._stopping.set(STOP_S)
         super().shutdown()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.waiting.cancel()
-        if self._unread is not None:
-            self._unread.cancel()
+        self._unread.close()
+        self._stopping.close()
         super().connection_lost(exc)
 
 

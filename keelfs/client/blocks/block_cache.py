@@ -14,7 +14,7 @@ import zlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from keelfs.base.clock import Clock, LoopClock
+from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.workers import Workers
@@ -44,8 +44,8 @@ class BlockCache:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
         self.disks = [CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner) for one in settings.directories]
         self._drives = [_Drive(disk) for disk in self.disks]
-        self._clock = clock or LoopClock()
-        self._watchdog = self._clock.call_later(TICK_S, self._tick)
+        self._watchdog = Alarm(self._tick, clock)
+        self._watchdog.set(TICK_S)
 
     @property
     def used(self) -> int:
@@ -106,12 +106,12 @@ class BlockCache:
 
     def close(self) -> None:
         """Waits for no disk. Calls that are under way end with None."""
-        self._watchdog.cancel()
+        self._watchdog.close()
         for drive in self._drives:
             drive.close()
 
     def _tick(self) -> None:
-        self._watchdog = self._clock.call_later(TICK_S, self._tick)
+        self._watchdog.set(TICK_S)
         for drive in self._drives:
             drive.tick()
 

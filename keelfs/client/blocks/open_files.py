@@ -6,7 +6,6 @@ file, the event loop reads what the page cache has by itself. That never waits f
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import fcntl
 import os
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base import buffers
 from keelfs.base.buffers import Buffer
+from keelfs.base.clock import Alarm
 from keelfs.base.workers import Workers
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.objects.block import BlockCorrupt, Trailer
@@ -57,14 +57,14 @@ class OpenCacheFiles:
 
     def __init__(self, block_bytes: int, descriptors: int) -> None:
         """`descriptors`: how many the process may have."""
-        self._loop = asyncio.get_running_loop()
         self._open: dict[BlockRef, CacheFile] = {}
         self.get = self._open.get
         self._most = min(_OPEN_BYTES_MAX // block_bytes, descriptors // 8)
         self._descriptors = threading.Semaphore(self._most)
         self._closing = Workers("disk-close", _CLOSING_THREADS)
         self._aged: list[BlockRef] = []
-        self._timer = self._loop.call_later(_OPEN_S, self._close_aged)
+        self._aging = Alarm(self._close_aged)
+        self._aging.set(_OPEN_S)
 
     @property
     def is_half_full(self) -> bool:
@@ -86,7 +86,7 @@ class OpenCacheFiles:
             self._closing.send(self._close, file.fd)
 
     def close(self) -> None:
-        self._timer.cancel()
+        self._aging.close()
         for _ in range(self._most):  # a thread that is still at work must keep no file open
             self._descriptors.acquire(blocking=False)
         while self._open:
@@ -97,7 +97,7 @@ class OpenCacheFiles:
         for ref in self._aged:
             self.forget(ref)
         self._aged = list(self._open)
-        self._timer = self._loop.call_later(_OPEN_S, self._close_aged)
+        self._aging.set(_OPEN_S)
 
     def _close(self, fd: int) -> None:
         with contextlib.suppress(OSError):
