@@ -7,9 +7,11 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
+K = TypeVar("K")
 F = TypeVar("F", bound=asyncio.Future[Any])
 
 
@@ -71,6 +73,21 @@ class BackgroundTasks:
             task.get_loop().call_exception_handler({"message": "a background task failed", "exception": error, "future": task})
 
 
+class SharedTasks(dict[K, asyncio.Task[T]]):
+    """The running tasks by key, for work that must not run twice at a time. Only those who await a task learn of its error."""
+
+    def start(self, key: K, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        assert key not in self
+        task = self[key] = asyncio.create_task(work)
+        task.add_done_callback(partial(self._ended, key))
+        return task
+
+    def _ended(self, key: K, task: asyncio.Task[T]) -> None:
+        del self[key]
+        if not task.cancelled():
+            task.exception()
+
+
 def keep_running(stack: AsyncExitStack, work: Coroutine[Any, Any, object]) -> None:
     """Run `work` in the background until the stack unwinds."""
     stack.push_async_exit(tasks := BackgroundTasks())
@@ -93,6 +110,11 @@ async def cancel_all(tasks: Iterable[asyncio.Future[Any] | None]) -> None:
     for task in cancelled:
         task.cancel()
     await asyncio.gather(*cancelled, return_exceptions=True)
+
+
+async def on_own_stack(work: Coroutine[Any, Any, T]) -> T:
+    """Await a recursive call in a task, which has its own stack: a tree can be deeper than Python's recursion limit allows."""
+    return await asyncio.create_task(work)
 
 
 async def result_of(found: T | Awaitable[T]) -> T:

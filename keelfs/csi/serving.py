@@ -21,7 +21,7 @@ from keelfs import __version__
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import SharedTasks, cancel_all
 from keelfs.csi.metrics import PLUGIN, CallMetrics
 from keelfs.csi.names import DRIVER
 from keelfs.metrics.endpoint import serving_in_client
@@ -91,22 +91,15 @@ class OneAtATime:
     half a step behind, and a slow operation ends at last."""
 
     def __init__(self) -> None:
-        self._running: dict[str, asyncio.Task[Any]] = {}
+        self._running: SharedTasks[str, Any] = SharedTasks()
 
     async def run(self, key: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Raises what the operation raises, or CsiError (ABORTED) if another one is running for `key`."""
         if key in self._running:
             raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
-        task = asyncio.create_task(operation())
-        self._running[key] = task
-        task.add_done_callback(lambda _: self._ended(key))
-        await asyncio.wait([task])
+        task: asyncio.Task[T] = self._running.start(key, operation())
+        await asyncio.wait([task])  # a caller that is gone by then learns of a failure when it tries again
         return task.result()
-
-    def _ended(self, key: str) -> None:
-        task = self._running.pop(key)
-        if not task.cancelled():
-            task.exception()  # its caller may be gone, and learns of a failure when it tries again
 
     async def close(self) -> None:
         """Cancel the running operations."""

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.metaserver.config import ServerError, split_address
 from keelfs.metaserver.port.listener import Listener, Opening, PortLimits
 from keelfs.metrics import exposition
@@ -90,7 +91,7 @@ class _Scrape(asyncio.Protocol):
         self._opening = opening
         self._render = render
         self._request = b""
-        self._answering: asyncio.Task[None] | None = None
+        self._answering = BackgroundTasks()
         self._transport: asyncio.Transport  # since `connection_made`
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -101,8 +102,8 @@ class _Scrape(asyncio.Protocol):
         self._request += data
         if len(self._request) > _REQUEST_BYTES_MAX:
             self._transport.abort()
-        elif self._answering is None and b"\r\n\r\n" in self._request:
-            self._answering = asyncio.create_task(self._answer())
+        elif not self._answering and b"\r\n\r\n" in self._request:
+            self._answering.start(self._answer())
 
     async def _answer(self) -> None:
         status, body = b"404 Not Found", b"The metrics are at /metrics.\n"
@@ -122,9 +123,8 @@ class _Scrape(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """A client may close its side after the request."""
-        return self._answering is not None
+        return bool(self._answering)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._answering is not None:
-            self._answering.cancel()
+        self._answering.cancel()
         self._opening.gone()

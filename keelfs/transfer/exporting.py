@@ -21,6 +21,7 @@ from typing import Final
 from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import on_own_stack
 from keelfs.client.attr import Attr
 from keelfs.client.snapshot_diff import DiffEntry
 from keelfs.core.snapshots.namespace import is_live
@@ -151,8 +152,7 @@ class Export:
             if kind == stat.S_IFLNK:
                 attr = await self._tree.linked(self._top, names)
             if kind == stat.S_IFDIR:
-                # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
-                await asyncio.create_task(self._directory(attr, names, start))
+                await on_own_stack(self._directory(attr, names, start))
             else:
                 await start(partial(self._attempt, attr, key, path))
 

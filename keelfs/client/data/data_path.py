@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.memory import BlockRef
@@ -84,7 +85,8 @@ class StoreDataPath:
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
-        self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
+        self._flushing: set[StoredFile] = set()
+        self._flushes = BackgroundTasks()
         self._alarm = Alarm(self._tick, self._clock)
 
     def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
@@ -121,7 +123,7 @@ class StoreDataPath:
         for file in files:
             if file.dirty:
                 self._flush_in_background(file)
-        await asyncio.gather(*self._flushing.values(), return_exceptions=True)
+        await asyncio.gather(*self._flushes, return_exceptions=True)
         lost = sum(file.dirty for file in files)
         for file in files:
             if file.dirty:
@@ -221,8 +223,8 @@ class StoreDataPath:
             self._alarm.set(_TICK_S)
 
     def _flush_in_background(self, file: StoredFile) -> None:
-        task = asyncio.get_running_loop().create_task(self._try_flush(file))
-        self._flushing[file] = task
+        self._flushing.add(file)
+        self._flushes.start(self._try_flush(file))
 
     async def _try_flush(self, file: StoredFile) -> None:
         wait_s = self._settings.flush_after_s
@@ -232,7 +234,7 @@ class StoreDataPath:
             _log.warning("written data could not be stored yet; it stays in memory", ino=file.ino, error=str(error))
             wait_s = _RETRY_S
         finally:
-            del self._flushing[file]
+            self._flushing.discard(file)
             if file in self._due_s:
                 # Move it to the end of the queue, so that every file gets its turn when the buffer is full.
                 del self._due_s[file]

@@ -7,7 +7,7 @@ from typing import Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import SharedTasks, cancel_all
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.url_source import FilePosition
 from keelfs.client.group.settings import GroupSettings
@@ -33,10 +33,9 @@ class BlockDigests:
     def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
         self._meta = meta
         self._settings = settings
-        self._loop = asyncio.get_running_loop()
         self._known: dict[int, bytes] = {}  # by slice; empty if it has none
         self._known_bytes = 0
-        self._asking: dict[int, asyncio.Task[None]] = {}
+        self._asking: SharedTasks[int, None] = SharedTasks()
         self._has_warned = False
 
     def known(self, ref: BlockRef) -> bytes:
@@ -46,9 +45,7 @@ class BlockDigests:
     async def of(self, ref: BlockRef, place: FilePosition | None) -> bytes:
         """Empty if the block has none, or if the service does not answer within the group's timeout."""
         if ref.slice not in self._known and place is not None and self._meta.connected:
-            if ref.slice not in self._asking:
-                self._asking[ref.slice] = asyncio.create_task(self._ask(ref.slice, place))
-            await asyncio.shield(self._asking[ref.slice])
+            await asyncio.shield(self._asking.get(ref.slice) or self._asking.start(ref.slice, self._ask(ref.slice, place)))
         return self.known(ref)
 
     async def close(self) -> None:
@@ -60,8 +57,6 @@ class BlockDigests:
                 found = await MetaSliceService(self._meta).digests(place.ino, place.offset // CHUNK_BYTES, slice_id)
         except (FsError, TimeoutError):
             return
-        finally:
-            del self._asking[slice_id]
         if found.get(slice_id) == b"":
             self._warn(NO_DIGEST)
         if self._known_bytes > _KNOWN_BYTES_MAX:

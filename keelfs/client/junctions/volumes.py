@@ -148,7 +148,7 @@ class AttachedVolumes:
         self._is_closed = False
         self._by_name = {self.top.name: self.top}
         self.log = log
-        self._watching = BackgroundTasks()
+        self._watching, self._closing = BackgroundTasks(), BackgroundTasks()
         log.restore(self)
 
     @property
@@ -314,7 +314,7 @@ class AttachedVolumes:
 
     def _close(self, volume: AttachedVolume) -> None:
         self.ending.add(client := self.open.pop(volume))
-        volume.client, volume.closing = None, asyncio.create_task(self._end(volume, client))
+        volume.client, volume.closing = None, self._closing.start(self._end(volume, client))
 
     async def _end(self, volume: AttachedVolume, client: VolumeClient) -> None:
         assert client.close is not None
@@ -343,7 +343,7 @@ class AttachedVolumes:
         await cancel_all([*self._watching, *(one.opening for one in self._by_name.values())])
         for volume in list(self.open):
             self._close(volume)
-        await self._await_closing()
+        await self._closing.wait()
 
     async def sync(self, call: Callable[[VolumeClient], Any]) -> None:
         """Make a call to each volume that may have unsaved changes, the top too. Raises the first error when all have ended."""
@@ -355,15 +355,10 @@ class AttachedVolumes:
             await of_open(await self.client_of(self.named(name)))
 
         inherited = () if self._is_closed else self.log.unsaved()
-        calls = [*map(of_open, self.clients()), *map(of_inherited, inherited), self._await_closing()]
+        calls = [*map(of_open, self.clients()), *map(of_inherited, inherited), self._closing.wait()]
         for outcome in await asyncio.gather(*calls, return_exceptions=True):
             if isinstance(outcome, BaseException):
                 raise outcome
-
-    async def _await_closing(self) -> None:
-        """Wait for the volumes that are being closed."""
-        if closing := [one.closing for one in self._by_name.values() if one.closing is not None]:
-            await asyncio.wait(closing)
 
 
 def _errno_of(error: ClientError) -> int:

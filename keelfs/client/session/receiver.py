@@ -19,6 +19,7 @@ from typing import Final
 
 from keelfs.base.clock import Alarm, Clock
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.cache_lease import CacheLease, lease_time
 from keelfs.client.session.dialer import AttachedStream, Dialer, NotFound
@@ -58,7 +59,7 @@ class FrameReceiver:
         self._outcome: asyncio.Future[StreamEnded | AttachedStream] | None = None
         self._pulse = Pulse()
         self._acknowledger = Acknowledger(sender, events)
-        self._probe: asyncio.Task[None] | None = None
+        self._probing = BackgroundTasks()
         self._ticks = Alarm(self._tick, clock)
         self._rest_s = _REST_S
         self._piggyback = b""  # a serialized ClientFrame, which becomes part of the next renewal
@@ -97,10 +98,7 @@ class FrameReceiver:
             stream.mute()
             self._sender.stop()
             self._acknowledger.close()
-            probe, self._probe = self._probe, None
-            if probe is not None:
-                probe.cancel()
-                await asyncio.wait([probe])
+            await self._probing.close()
 
     def stop(self, outcome: StreamEnded | AttachedStream) -> bool:
         """Make `serve` return this. False: it has an outcome already."""
@@ -259,8 +257,8 @@ class FrameReceiver:
             return
         if Doubt.LOST in doubt:
             self.stop(StreamEnded(StreamEnd.LOST, "the server has fallen silent"))
-        elif Doubt.PROBE in doubt and self._probe is None and self._dialer.has_others and not self._sender.is_detaching:
-            self._probe = asyncio.create_task(self._ask_others(), name="meta client's search for another leader")
+        elif Doubt.PROBE in doubt and not self._probing.is_busy and self._dialer.has_others and not self._sender.is_detaching:
+            self._probing.start(self._ask_others(), name="meta client's search for another leader")
         if Doubt.PING in doubt:
             stream.ping()
 
@@ -273,5 +271,3 @@ class FrameReceiver:
         else:
             if not self.stop(found):
                 found.stream.abort()
-        finally:
-            self._probe = None

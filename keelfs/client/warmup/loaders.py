@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
-from keelfs.base.tasks import cancel_all
+from keelfs.base.tasks import SharedTasks, cancel_all
 from keelfs.client.blocks.block_cache import BlockCache
 from keelfs.client.blocks.memory import BlockRef
 from keelfs.client.blocks.settings import DataSettings
@@ -34,7 +34,7 @@ class Loader(abc.ABC):
         self._clock = clock
         loading_bytes = min(_LOADING_BYTES_MAX, settings.buffer_bytes // 3)
         self._slots = asyncio.Semaphore(max(2, min(_LOADS_MAX, loading_bytes // settings.block_bytes)))
-        self._loading: dict[BlockRef, asyncio.Task[bool]] = {}
+        self._loading: SharedTasks[BlockRef, bool] = SharedTasks()  # after a failed prefetch, a reader gets its own error
         self._full_until_s = -math.inf
 
     @property
@@ -67,8 +67,8 @@ class Loader(abc.ABC):
             if ref in self._loading:
                 self._slots.release()
             else:
-                self._loading[ref] = asyncio.create_task(self._load(block, is_requested=is_requested))
-                self._loading[ref].add_done_callback(lambda task: self._loaded(ref, task))
+                loading = self._loading.start(ref, self._load(block, is_requested=is_requested))
+                loading.add_done_callback(lambda _: self._slots.release())
         return self._loading.get(ref)
 
     async def close(self) -> None:
@@ -76,12 +76,6 @@ class Loader(abc.ABC):
 
     def _refused(self) -> None:
         self._full_until_s = self._clock.time() + _FULL_S
-
-    def _loaded(self, ref: BlockRef, task: asyncio.Task[bool]) -> None:
-        del self._loading[ref]
-        self._slots.release()
-        if not task.cancelled():
-            task.exception()  # a prefetch has no one to tell: a reader of the block gets its own error
 
 
 class DiskLoader(Loader):

@@ -13,6 +13,7 @@ from typing import Final
 from keelfs.base.clock import Clock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.block_cache import CacheDisk
 from keelfs.client.warmup.blocks import Blocks, WarmupBlock
 from keelfs.client.warmup.loaders import DiskLoader, GroupLoader, Loader
@@ -97,7 +98,7 @@ class DiskWarmer(_Warmer):
         super().__init__(blocks, loader)
         self._cache = loader.cache
         self._pins = {disk: Pins(disk, root) for disk in loader.cache.disks}
-        self._sweeping: asyncio.Task[None] | None = None
+        self._sweeping = BackgroundTasks()
         self._actions = {
             CacheAction.FETCH: self._fetch,
             CacheAction.PIN: self._pin,
@@ -112,14 +113,13 @@ class DiskWarmer(_Warmer):
                 await self.sweep()
                 await clock.sleep(_SWEEP_S)
         finally:
-            if self._sweeping is not None:
-                self._sweeping.cancel()
+            self._sweeping.cancel()
 
     async def sweep(self) -> None:
         """Remove the pins of blocks that were deleted, overwritten or compacted, and these blocks."""
-        if self._sweeping is None or self._sweeping.done():
-            self._sweeping = asyncio.create_task(self._sweep())
-        await asyncio.shield(self._sweeping)
+        if not self._sweeping.is_busy:
+            self._sweeping.start(self._sweep())
+        await self._sweeping.wait()
 
     async def _sweep(self) -> None:
         for disk in self._cache.disks:

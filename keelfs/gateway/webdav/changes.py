@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from typing import TYPE_CHECKING, Final
 
 from keelfs.api.paths import is_directory
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import on_own_stack
 from keelfs.client.attr import data_version_of
 
 if TYPE_CHECKING:
@@ -50,8 +50,7 @@ async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = al
         await tree.remove(parent, names[-1], condition)
         return
     for name, member in (await tree.members(attr, MEMBERS_MAX)).items():
-        # A task has its own stack, and a tree can be deeper than Python's recursion limit allows.
-        await asyncio.create_task(remove(tree, (*names, name), member, below, below=below))
+        await on_own_stack(remove(tree, (*names, name), member, below, below=below))
     await tree.remove_directory(parent, names[-1])
 
 
@@ -101,7 +100,7 @@ async def _add_versions(tree: Tree, attr: Attr, versions: dict[int, int]) -> dic
     """The data version of each file in a tree, by inode number."""
     if is_directory(attr):
         for member in (await tree.members(attr, MEMBERS_MAX)).values():
-            await asyncio.create_task(_add_versions(tree, member, versions))  # as in `remove`
+            await on_own_stack(_add_versions(tree, member, versions))
     elif len(versions) < MEMBERS_MAX:
         versions[attr.ino] = data_version_of(attr)
     else:
@@ -115,7 +114,7 @@ async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, d
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))
         for name, member in (await tree.members(attr, MEMBERS_MAX)).items() if deep else ():
-            await asyncio.create_task(copy(tree, member, (*target, name), condition, deep=True))  # as in `remove`
+            await on_own_stack(copy(tree, member, (*target, name), condition, deep=True))
         return
     with await tree.open(attr) as source, await tree.unnamed(parent) as file:
         await file.append_from(source, 0, source.size)
