@@ -268,6 +268,7 @@ _PARTS: Final = {
     "listings": ListingOperations,
 }
 PART_OF: Final = {name: part for part, protocol in _PARTS.items() for name in vars(protocol) if not name.startswith("_")}
+WITH_CALLER: Final = {name for name, part in PART_OF.items() if "caller" in getattr(_PARTS[part], name).__annotations__}
 
 
 def member(operations: Operations, name: str) -> Any:

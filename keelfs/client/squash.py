@@ -25,6 +25,7 @@ from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import (
     FATTR_KILL_SUIDGID,
     FATTR_SIZE,
+    WITH_CALLER,
     AttrChanges,
     Caller,
     Opened,
@@ -36,12 +37,6 @@ from keelfs.protos import meta_pb2 as pb
 
 NOBODY: Final = 65534
 WHO: Final = ("none", "root", "all")
-
-#: Operations for which replacing the caller is enough. The others are methods below.
-_MAPPED: Final = (
-    *("mkdir", "mknod", "symlink", "link", "unlink", "rmdir", "rename"),
-    *("listxattr", "setxattr", "removexattr", "setflags", "fallocate", "copy_range"),
-)
 
 
 class Squash(NamedTuple):
@@ -71,7 +66,8 @@ class SquashedCalls(OperationsWrapper):
         self._maps = squash.maps
         self._anon = squash.anon
         self._theirs: set[int] = set()  # handles that a mapped caller opened
-        self.__dict__.update({name: self._for_mapped(member(files, name)) for name in _MAPPED})
+        for name in WITH_CALLER - vars(SquashedCalls).keys():  # for these, replacing the caller is enough
+            setattr(self, name, self._for_mapped(member(files, name)))
 
     def _map(self, caller: Caller) -> Caller:
         return self._anon if self._maps(caller) else caller
