@@ -31,7 +31,7 @@ from collections.abc import Sequence
 from functools import partial
 from time import monotonic
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from keelfs.base import eager, extras
 from keelfs.base.errors import FsError
@@ -79,6 +79,24 @@ class DriverHandle(NamedTuple):
     is_direct: bool = False
 
 
+class _Handles(dict[int, DriverHandle]):
+    """The open files and directories, by the numbers that pyfuse3 knows."""
+
+    _last = 0
+
+    def __missing__(self, number: int) -> NoReturn:
+        raise pyfuse3.FUSEError(errno.EBADF)
+
+    def add(self, handle: DriverHandle) -> int:
+        self._last += 1
+        self[self._last] = handle
+        return self._last
+
+    def add_file(self, ino: int, file: o.Opened) -> Any:
+        number: Any = self.add(DriverHandle(ino, file.fh, file.direct_io))
+        return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
+
+
 class Adapter(pyfuse3.Operations):
     """Implements pyfuse3's handlers with Operations. Errors other than FsError are logged and become EIO, or pyfuse3 exits."""
 
@@ -94,8 +112,7 @@ class Adapter(pyfuse3.Operations):
         self.requests: Counter[str] = Counter()
         self._operations = operations
         self._ready = ready
-        self._handles: dict[int, DriverHandle] = {}
-        self._next_handle = 1
+        self._handles = _Handles()
         self.notifications = KernelNotifier(_LibraryChannel(), self.nodes, None)
         self._entry_ttl_s = min(operations.entry_ttl_s, CACHED_S)
         if operations.entry_ttl_s > CACHED_S:
@@ -165,18 +182,6 @@ class Adapter(pyfuse3.Operations):
         self.nodes.add(attr.ino)
         return self._attributes(attr)
 
-    def _open(self, ino: int, fh: int, *, is_direct: bool = False) -> int:
-        number = self._next_handle
-        self._next_handle += 1
-        self._handles[number] = DriverHandle(ino, fh, is_direct)
-        return number
-
-    def _handle(self, number: int) -> DriverHandle:
-        found = self._handles.get(number)
-        if found is None:
-            raise pyfuse3.FUSEError(errno.EBADF)
-        return found
-
     # --- names
 
     async def lookup(self, parent_inode: int, name: bytes, ctx: Any) -> Any:
@@ -195,7 +200,7 @@ class Adapter(pyfuse3.Operations):
     async def create(self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: Any) -> Any:
         attr, file = await self._ask("create", self.nodes.ino(parent_inode), name, mode, 0, flags, _caller(ctx))
         await self._dropped(attr.ino)
-        return self._file(attr.ino, file), self._entry(attr)
+        return self._handles.add_file(attr.ino, file), self._entry(attr)
 
     async def mkdir(self, parent_inode: int, name: bytes, mode: int, ctx: Any) -> Any:
         return self._entry(await self._ask("mkdir", self.nodes.ino(parent_inode), name, mode, 0, _caller(ctx)))
@@ -245,7 +250,7 @@ class Adapter(pyfuse3.Operations):
             mtime_ns=attr.st_mtime_ns,
             ctime_ns=attr.st_ctime_ns,
         )
-        handle = None if fh is None else self._handle(fh).fh
+        handle = None if fh is None else self._handles[fh].fh
         ino, caller = self.nodes.ino(inode), _caller(ctx)
         try:
             made = await self._ask("setattr", ino, changes, handle, caller)
@@ -293,20 +298,16 @@ class Adapter(pyfuse3.Operations):
 
     # --- files
 
-    def _file(self, ino: int, file: Any) -> Any:
-        number = self._open(ino, file.fh, is_direct=file.direct_io)
-        return pyfuse3.FileInfo(fh=number, keep_cache=file.keep_cache, direct_io=file.direct_io)
-
     async def open(self, inode: int, flags: int, ctx: Any) -> Any:
         ino, caller = self.nodes.ino(inode), _caller(ctx)
         if flags & os.O_TRUNC and not keeps_set_id(caller):  # the kernel sends no setattr for this truncation
             flags |= o.OPEN_KILL_PRIV
         file = await self._ask("open", ino, flags, caller)
         await self._dropped(ino)
-        return self._file(ino, file)
+        return self._handles.add_file(ino, file)
 
     async def read(self, fh: int, off: int, size: int) -> bytes:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         invalidated, ends = self.notifications.invalidated, self.notifications.ends
         tick = invalidated.tick
         data = b"".join(await self._ask("read", handle.ino, handle.fh, off, size))
@@ -319,22 +320,22 @@ class Adapter(pyfuse3.Operations):
         return data
 
     async def write(self, fh: int, off: int, buf: bytes) -> Any:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         size = await self._ask("write", handle.ino, handle.fh, off, memoryview(buf), handle.is_direct)
         self._totals.written_bytes += size
         self.notifications.changed_here(handle.ino)
         return size
 
     async def flush(self, fh: int) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         await self._ask("flush", handle.ino, handle.fh, 0)
 
     async def fsync(self, fh: int, datasync: bool) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         await self._ask("fsync", handle.ino, handle.fh, bool(datasync))
 
     async def release(self, fh: int) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         del self._handles[fh]
         await self._ask("release", handle.ino, handle.fh)
 
@@ -343,10 +344,10 @@ class Adapter(pyfuse3.Operations):
     async def opendir(self, inode: int, ctx: Any) -> int:
         ino = self.nodes.ino(inode)
         opened = await self._ask("opendir", ino, _caller(ctx))
-        return self._open(ino, opened.fh)
+        return self._handles.add(DriverHandle(ino, opened.fh))
 
     async def readdir(self, fh: int, start_id: int, token: Any) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         items = await self._ask("readdir", handle.ino, handle.fh, start_id, plus=True)
         for item in items:
             dots = item.name in (b".", b"..")
@@ -363,12 +364,12 @@ class Adapter(pyfuse3.Operations):
                 self.nodes.add(item.ino)
 
     async def releasedir(self, fh: int) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         del self._handles[fh]
         await self._ask("releasedir", handle.ino, handle.fh)
 
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        handle = self._handle(fh)
+        handle = self._handles[fh]
         await self._ask("fsyncdir", handle.ino, handle.fh)
 
 
