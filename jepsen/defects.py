@@ -261,15 +261,15 @@ def hears_nothing() -> None:
 
 def closes_too_early() -> None:
     """A mount answers fsync and close before the data is stored; that is done a moment later."""
-    from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.file_table import FileTable
 
-    original = FileIo._store_remaining
+    original = FileTable._store_remaining
 
     async def later(io: Any, file: Any) -> None:
         await asyncio.sleep(_LATER_S)
         await original(io, file)
 
-    patch(FileIo, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=later)
+    patch(FileTable, flush=lambda *_: None, fsync=lambda *_: None, _store_remaining=later)
 
 
 def acknowledges_too_early() -> None:

@@ -144,7 +144,7 @@ class PassthroughCalls(OperationsWrapper):
             copy.written(max(min(start, end - size), 0), end)
         await self._shown(copy.ino)
         if flags_of(fh) & os.O_SYNC or self._io.sync:  # the kernel sends no fsync after a direct write
-            await self._io.visible(copy.ino)
+            await self._cache.visible(copy.ino)
         return count
 
     def _size(self, ino: int) -> int:

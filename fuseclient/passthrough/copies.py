@@ -110,7 +110,7 @@ class Copies:
                 await self._parts.in_thread(partial(_discard, local))
                 raise
             self.use(copy)
-            self._parts.io.release(ino, fh)
+            self._parts.table.release(ino, fh)
             copy.follow()
         elif record.digest == CHANGING:
             self.drop(copy)
@@ -164,7 +164,7 @@ class Copies:
             if not self._is_possible or not self._limits.is_plain():
                 return False
             with contextlib.ExitStack() as stack:
-                stack.callback(self._parts.io.release, ino, await self._parts.io.open_own(ino))
+                stack.callback(self._parts.table.release, ino, await self._parts.io.open_own(ino))
                 return await self.verified(ino) is not None or ino in self.table or await self._fill(ino, is_warmed)
         except (FsError, OSError) as error:
             _log.info("a file gets no passthrough copy", ino=ino, why=str(error))

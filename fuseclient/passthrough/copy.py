@@ -37,6 +37,7 @@ from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, result_of
 from keelfs.client.attr import data_version_of
 from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.client.session.slice_service import MetaSliceService
@@ -64,6 +65,7 @@ class Parts:
 
     cache: MetadataCache
     io: FileIo
+    table: FileTable
     slices: MetaSliceService
     records: PassthroughNotes
     threads: Executor
@@ -142,12 +144,12 @@ class LocalCopy:
 
     def use(self) -> None:
         """Follow the file from now on. It must be open."""
-        self._fh = self._fh or self._parts.io.share(self._file)
+        self._fh = self._fh or self._parts.table.share(self._file)
 
     def rest(self) -> None:
         """Stop following the file. The copy must not be busy."""
         fh, self._fh = self._fh, 0
-        self._parts.io.release(self.ino, fh)
+        self._parts.table.release(self.ino, fh)
 
     def doubt(self) -> None:
         self._version = None
@@ -341,7 +343,7 @@ class LocalCopy:
                     await self._round_within()
                     await self._write_changed()
                 if ends:
-                    storing = self._parts.io.fsync(self.ino, self._fh, False)
+                    storing = self._parts.table.fsync(self.ino, self._fh, False)
                     if storing is not None:
                         await storing
                     self.note(is_exposed=False)

@@ -46,7 +46,7 @@ async def passing_through(
     if directory is None:
         yield
         return
-    parts = Parts(files.cache, files.io, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
+    parts = Parts(files.cache, files.io, files.table, slices, records, ThreadPoolExecutor(_THREADS, thread_name_prefix="copy"))
     copies = files.copies = Copies(parts, directory, _registrar(driver, worker), limits)
     wrap(lambda inner: PassthroughCalls(inner, files, copies))
     await copies.start()

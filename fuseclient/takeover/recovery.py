@@ -60,7 +60,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
         if fh not in records.handles:  # closed, but not released yet
             files.locks.release(ino, fh)
     for file in opened:
-        files.io.closed(file)
+        files.table.closed(file)
 
 
 async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> None:
@@ -78,7 +78,7 @@ def _open(records: VolumeRecords, worker: WorkerSession, files: FileSystem, attr
         handles[handle.ino].add(fh)
     for key, locked in records.locks.items():
         handles.get(key.ino, set()).update(locked)
-    opened = [files.io.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
+    opened = [files.table.adopt(files.cache.learn(raw, files.cache.attrs.tick), handles[ino]) for ino, raw in attrs.items()]
     for key, fh in records.inherited_locks:
         files.locks.adopt(key, fh)
     if worker.session.id != worker.inherited_id:  # these files were not open yet when the session ended

@@ -3,6 +3,7 @@
     names       namespace.py       lookup, mkdir, link, unlink, rename, readlink
     attributes  attributes.py      getattr, setattr, extended attributes, statfs
     io          file_io.py         create, open, read, write
+    table       file_table.py      flush, fsync and release of open files
     locks       locks.py           locks between mounts; flush and release, which give them up
     listings    listings.py        opendir, readdir
     reopening   reopening.py       open files whose session has ended
@@ -29,6 +30,7 @@ from keelfs.client.data.data_api import DataPath
 from keelfs.client.files.access_times import RELATIME, AccessTimes
 from keelfs.client.files.attributes import Attributes
 from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.listings import PAGE_ENTRIES, Listings
 from keelfs.client.files.locks import Locks
 from keelfs.client.files.metadata_cache import MetadataCache
@@ -112,9 +114,10 @@ class FileSystem:
         times = self._times = AccessTimes(cache, options.atime)
         self.listings = Listings(cache, times, clock, options.page_entries, options.entry_ttl_s, options.prefetch)
         self.names = Namespace(cache, self.listings)
-        self.io = FileIo(cache, self.names, self.listings, times)
-        self.reopening = Reopening(cache, self.io)
-        self.locks = Locks(cache, self.io)
+        self.table = FileTable(cache)
+        self.io = FileIo(cache, self.table, self.names, self.listings, times)
+        self.reopening = Reopening(cache, self.table)
+        self.locks = Locks(cache, self.table)
         self.attributes = Attributes(cache, self.io, clock, options.acl)
         self.check_lease = meta.check_lease
         meta.events.reset.subscribe(self.reset)
@@ -176,7 +179,7 @@ class FileSystem:
         return self.io.written_before(ino, fh, count)
 
     def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
-        storing = self.io.fsync(ino, fh, datasync)
+        storing = self.table.fsync(ino, fh, datasync)
         return self.cache.meta.settled(ino) if storing is None else self._settle(ino, storing)
 
     def fsyncdir(self, ino: int, fh: int) -> Awaitable[None] | None:

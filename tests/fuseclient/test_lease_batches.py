@@ -122,7 +122,7 @@ async def test_close_waits_if_the_create_has_gone_ahead(both: Scene, cause: str,
         monkeypatch.setattr(batcher, "AGE_MAX_S", 0.01)
     fs, (ino, fh) = both.one.fs, await begin(both, "f", b"")
     if cause == "a close of a duplicate":  # as a shell does for `> f`
-        assert fs.io.flush(ino, fh, 0) is None
+        assert fs.table.flush(ino, fh, 0) is None
     if cause != "time":
         await (both.one.sync() if cause == "fsync" else both.one.mkdir("d/other"))
     await until(lambda: b"f" in both.at_server("d"))

@@ -228,7 +228,7 @@ class Attributes:
         attr = await self._send_change(request)
         if is_resized:
             self._cache.resized(attr)
-            await self._io.visible(attr.ino)
+            await self._cache.visible(attr.ino)
         return attr
 
     async def _send_change(self, request: pb.Request) -> Attr:
@@ -242,7 +242,7 @@ class Attributes:
     async def _after_commit(self, file: OpenFile, request: pb.Request) -> Attr:
         """Store written data first, so that its commit does not undo the change."""
         async with file.exclusive:
-            await self._io.store(file)
+            await file.store()
             return await self._send_change(request)
 
     async def _beside_commit(self, file: OpenFile, request: pb.Request) -> Attr:
@@ -262,7 +262,7 @@ class Attributes:
 
     async def _store_meanwhile(self, file: OpenFile) -> None:
         async with file.exclusive:
-            await self._io.store(file)
+            await file.store()
 
     # inode flags
 

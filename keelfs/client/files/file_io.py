@@ -1,15 +1,7 @@
-"""Open files: open, create, read, write, flush, release.
+"""The calls on open files: open, create, read, write, truncate. file_table.py has flush and release.
 
 - An open asks the metadata service, which returns the newest attributes and, for a small file, everything needed to read it.
   The mount knows the answer itself under an exclusive lease, and for reading a file that has not changed (open_cache.py).
-- The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
-  the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
-  the second attempt.
-- Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
-  reports errors. `release` never waits: remaining dirty data is stored in the background.
-- Data that the service refuses is discarded when no handle is left that could try again, even if readers keep the file open.
-- Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
-  file then survives the mount. The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
 - flush, fsync, truncation, fallocate and copy_range return when other mounts show the change. A synchronous write waits for
   that only with direct I/O. Otherwise it may hold a page, and the kernel follows it with an fsync.
 - A write with O_WRONLY | O_APPEND is direct. It returns when the kernel has dropped the pages that readers have filled.
@@ -19,30 +11,19 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Sequence
 from functools import lru_cache
-from typing import Final
 
-from keelfs.base.bounded import Recent
 from keelfs.base.buffers import Buffer
-from keelfs.base.errors import FsError, Refusal
+from keelfs.base.errors import FsError
 from keelfs.base.tasks import result_of
-from keelfs.client.attr import (
-    Attr,
-    data_version_of,
-    is_named,
-    lacks_xattrs,
-    mode_of,
-    nlink_of,
-    size_of,
-    version_of,
-)
+from keelfs.client.attr import Attr, data_version_of, lacks_xattrs, mode_of, nlink_of, size_of
 from keelfs.client.data.writer import RELIEFS_MAX
 from keelfs.client.files.access_times import AccessTimes
+from keelfs.client.files.file_table import SYSTEM, FileTable
 from keelfs.client.files.listings import Listings
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.namespace import Namespace, cred_of
@@ -50,29 +31,22 @@ from keelfs.client.files.open_cache import Described
 from keelfs.client.files.open_files import Handle, OpenFile, flags_of, only_appends
 from keelfs.client.files.permission import enforced_cred, flags_allow, keeps_set_id, may_open, wanted_by
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE, IMMUTABLE_FL, OPEN_KILL_PRIV, SYNC_FL, Caller, Opened
-from keelfs.client.session.slice_service import first_map
 from keelfs.client.session.terms import Terms
-from keelfs.objects.slices import CHUNK_BYTES
 from keelfs.protos import meta_pb2 as pb
-
-_FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
-_FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
-_DOUBTED_MAX: Final = 1000
-_SYSTEM: Final = Caller(0, 0, 0)
 
 
 class FileIo:
-    def __init__(self, cache: MetadataCache, names: Namespace, listings: Listings, times: AccessTimes) -> None:
+    def __init__(
+        self, cache: MetadataCache, table: FileTable, names: Namespace, listings: Listings, times: AccessTimes
+    ) -> None:
         self._late = cache.late_holds
-        self._late.on_due = self._hold_in_background
+        self._table = table
         self._cached = cache.opens
         self._cache = cache
         self._times = times
         self.sync = False  # every file is written as with O_SYNC
         self.terms: Terms | None = None  # of a grant that is not read-write
         self.denied = False  # the server denies all access
-        #: Removed files, and the processes that got ESTALE for them.
-        self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
         self._meta = cache.meta
         self._attrs = cache.attrs
         self._files = cache.files
@@ -81,12 +55,12 @@ class FileIo:
         self._listings = listings
         self._reservation = cache.reservation
 
-    # open and close
+    # opening
 
     async def create(self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller) -> tuple[Attr, Opened]:
         tick = self._attrs.tick
         attr, response = await self._names.create(parent, name, mode, umask, bool(flags & os.O_EXCL), caller)
-        file = self._opening(attr)
+        file = self._table.opening(attr)
         file.holds += 1
         file.stale |= not self._attrs.fresh(attr.ino, tick)
         try:
@@ -95,7 +69,7 @@ class FileIo:
                 if flags & os.O_TRUNC:
                     attr = await self._cut(file, flags, caller)
         except BaseException:
-            self.closed(file)
+            self._table.closed(file)
             raise
         return file.local(attr), self._opened(file, flags, attr)
 
@@ -127,7 +101,7 @@ class FileIo:
         making = pb.TmpFile(parent=parent, mode=mode, umask=umask, cred=cred_of(caller))
         response = await self._meta.change(pb.Request(tmpfile=making))
         attr = self._cache.learn(response.attr, tick)
-        file = self._opening(attr)
+        file = self._table.opening(attr)
         file.holds += 1
         file.unlinked = True
         return attr, self._opened(file, flags, attr)
@@ -141,12 +115,12 @@ class FileIo:
                 return opened
         if writes and self.terms is not None:
             self._require_mode(attr or await self._ask_attr(ino), flags)
-        file, attr = await self._ask_open(ino, flags, caller)
+        file, attr = await self._table.ask_open(ino, flags, caller)
         try:
             if flags & os.O_TRUNC:
                 attr = await self._cut(file, flags, caller)
         except BaseException:
-            self.closed(file)
+            self._table.closed(file)
             raise
         return self._opened(file, flags, attr)
 
@@ -162,7 +136,7 @@ class FileIo:
         """Open without a request: no other mount can have changed the file. None: the kernel lacks its pages."""
         if self._cache.pages.get(attr.ino) != attr.data_version:
             return None
-        file = self._opening(attr)
+        file = self._table.opening(attr)
         file.refresh(attr)
         if not file.holds:
             self._meta.hold(file.ino)
@@ -182,83 +156,13 @@ class FileIo:
             first = known.first
         else:
             return None
-        file = self._opening(attr)
+        file = self._table.opening(attr)
         file.refresh(attr)
         if file.attr is attr:
             file.first_map = first
         if not file.holds:
             self._late.add(file)
         return self._opened(file, flags, attr)
-
-    def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
-        """The session counts the hold at once, so that an attach lists the file."""
-        self._meta.hold(file.ino)
-        file.holds += 1
-        file.opens += 1
-        return self._cache.run_in_background(self._hold(file), f"holding inode {file.ino} open")
-
-    async def _hold(self, file: OpenFile) -> None:
-        try:
-            tick = self._attrs.tick
-            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(_SYSTEM))))
-            self._meta.release(file.ino)  # the answer has added a second hold
-            self._cache.learn(response.attr, tick)
-        except FsError:
-            file.stale = True  # the file is gone; the next read reports it
-            raise
-        finally:
-            self._late.remove(file)
-            self.closed(file)
-
-    async def _ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
-        """Open at the server. Increments the file's `opens`; the caller must create a handle or call `closed`."""
-        tick = self._attrs.tick
-        known = self._attrs.get(ino)
-        reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
-        wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
-        if known is not None and self._cache.pages.get(ino) == data_version_of(known):
-            wanted = False  # the kernel probably has the pages, and sends no read
-        asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
-        try:
-            response = await self._meta.read(pb.Request(open=asking))
-        except FsError:
-            self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
-            raise
-        if response.removed and self._is_doubtful(ino, caller):
-            self._attrs.drop(ino)
-            self._meta.release(ino)
-            raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
-        attr = self._cache.learn(response.attr, tick)
-        if self._cache.kernel is not None and (known is None or version_of(known) != version_of(attr)):
-            self._cache.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
-        file = self._opening(attr)
-        file.holds += 1
-        file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
-        file.refresh(attr)
-        if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
-            self._cached.put(ino, data_version_of(attr))
-        if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
-            file.data.prime(first_map(response))
-        return file, attr
-
-    def _is_doubtful(self, ino: int, caller: Caller) -> bool:
-        """Whether the process may have found the removed file by a name that the kernel has cached."""
-        file, asking = self._files.get(ino), (ino, caller.pid)
-        if caller is _SYSTEM or (file is not None and file.unlinked) or self._doubted.get(asking):
-            return False
-        if self._cache.repeated_lookups.has_found(ino, caller.pid):
-            return False  # found by a repeated lookup, which the kernel does only once
-        self._doubted.put(asking, True)
-        return True
-
-    def _opening(self, attr: Attr) -> OpenFile:
-        """Return the open file for these attributes and increment its `opens`."""
-        ino = attr.ino
-        file = self._files.get(ino)
-        if file is None:
-            file = self._files[ino] = OpenFile(ino, self._cache.data, attr, attr.version)
-        file.opens += 1
-        return file
 
     def _opened(self, file: OpenFile, flags: int, attr: Attr) -> Opened:
         ino, version = file.ino, attr.data_version
@@ -279,107 +183,10 @@ class FileIo:
         file.has_pages |= keep and flags & os.O_ACCMODE != os.O_WRONLY
         return Opened(self._handles.open_file(file, flags), keep, _is_direct(flags))
 
-    def release(self, ino: int, fh: int) -> None:
-        handle = self._handles.files.pop(fh, None)
-        if handle is not None:
-            handle.file.readers -= handle.is_reader
-            self.closed(handle.file)
-
-    def stop_writing(self, fh: int) -> None:
-        """The program has closed this handle, but its release is delayed."""
-        handle = self._handles.files.get(fh)
-        if handle is not None:
-            handle.become_reader()
-            self._after_writers(handle.file)
-
-    def closed(self, file: OpenFile) -> None:
-        """Give up one of the file's `opens`."""
-        file.opens -= 1
-        self._after_writers(file)
-
-    def _after_writers(self, file: OpenFile) -> None:
-        if file.opens > file.readers:  # a writer, or a call that is using the file, will come here again
-            return
-        if file.busy or (file.dirty and not file.unlinked):
-            self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
-        elif not file.opens:
-            self._drop(file)
-
-    async def _store_remaining(self, file: OpenFile) -> None:
-        """Store the data of a file that has no writer any more. If its last flush was refused, do not try again: the
-        program's next open must not show the data."""
-        file.storing += 1
-        try:
-            if file.refusal is not None and file.dirty:
-                raise file.refusal
-            await self._flush(file)
-        except Refusal:
-            await self._discard(file)
-            raise
-        finally:
-            file.storing -= 1
-            if not (file.opens or file.storing) and self._files.get(file.ino) is file:
-                self._drop(file)
-
-    async def _discard(self, file: OpenFile) -> None:
-        """Discard refused data that readers would see. Without readers, `_drop` does that."""
-        async with file.exclusive:
-            if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
-                file.losses += file.refusal is None  # nobody has been told yet
-                self._reservation.clean(file.ino)
-                self._cache.misplaced(file.ino)  # while the file still has the size that the kernel knows
-                await file.data.discard()
-                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
-
-    def _drop(self, file: OpenFile) -> None:
-        if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
-            self._cache.misplaced(file.ino)
-        del self._files[file.ino]
-        self._late.remove(file)
-        self._reservation.clean(file.ino)
-        for _ in range(file.holds):
-            self._meta.release(file.ino)
-        if file.used is None:
-            return
-        if not self._meta.is_leased(file.ino):
-            self._cached.update(file.ino, file.used.version, file.used.first_map)
-        if (closing := file.used.close()) is not None:
-            self._cache.run_in_background(closing, f"closing inode {file.ino}")
-
-    async def handle(self, ino: int, fh: int) -> Handle:
-        """Reopen a file whose handle number another process issued."""
-        file, _ = await self._ask_open(ino, flags_of(fh), _SYSTEM)
-        made = self._handles.files.get(fh)
-        if made is not None:  # another request was faster
-            self.closed(file)
-            return made
-        made = self._handles.files[fh] = Handle(file, flags_of(fh))
-        if self._handles.is_lost(fh):
-            self.fence(fh)
-            made.losses = -1
-        return made
-
-    def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
-        """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
-        file = self._opening(attr)
-        file.holds, file.has_pages, file.unlinked = 1, True, not is_named(attr)
-        file.refresh(attr)
-        for fh in handles:
-            file.opens += 1
-            self._handles.files[fh] = Handle(file, flags_of(fh))
-        return file
-
     async def open_own(self, ino: int, flags: int = os.O_RDONLY) -> int:
         """Open a file for the mount's own use. Returns a handle that the kernel does not know."""
-        file, _ = await self._ask_open(ino, os.O_RDONLY, _SYSTEM)
+        file, _ = await self._table.ask_open(ino, os.O_RDONLY, SYSTEM)
         return self._handles.open_file(file, flags)
-
-    def share(self, file: OpenFile) -> int:
-        """The same for a file that is open. This handle can write, too, but does not keep refused data."""
-        file.opens += 1
-        fh = self._handles.open_file(file, os.O_RDWR)
-        self._handles.files[fh].become_reader()
-        return fh
 
     # reading
 
@@ -409,28 +216,11 @@ class FileIo:
         self._times.note(file.ino)
 
     async def _read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer]:
-        file = await self._current(ino, fh)
+        file = await self._table.current(ino, fh)
         if file.atime_due:
             self._first_read(file)
         file.has_pages = True
         return await result_of(file.data.read(offset, size))
-
-    async def _current(self, ino: int, fh: int) -> OpenFile:
-        """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
-        file = self._files.get(ino)
-        if file is None:
-            file = (self._handles.files.get(fh) or await self.handle(ino, fh)).file
-        if file.stale:
-            async with file.exclusive:
-                if file.stale:
-                    await self._refresh(file)
-        return file
-
-    async def _refresh(self, file: OpenFile) -> None:
-        tick = self._attrs.tick
-        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
-        self._cache.learn(response.attr, tick)
-        file.stale = not self._attrs.fresh(file.ino, tick)
 
     # writing
 
@@ -488,7 +278,7 @@ class FileIo:
     async def _write_slowly(self, ino: int, fh: int, offset: int, data: bytes, kill_priv: bool) -> int:
         count = 0
         try:
-            handle = self._handles.files.get(fh) or await self.handle(ino, fh)
+            handle = self._handles.files.get(fh) or await self._table.handle(ino, fh)
             count, waiting = await self._accept(handle, fh, offset, data, kill_priv)
         finally:
             if count < len(data):
@@ -503,7 +293,7 @@ class FileIo:
         """Buffer as much of the data as may be written. Returns that length, and what the writer has to wait for."""
         if handle.fenced:
             raise FsError(errno.EIO, "a lock of this handle was lost, or its file was set aside")
-        file = await self._current(handle.file.ino, fh)
+        file = await self._table.current(handle.file.ino, fh)
         if file.fixed & IMMUTABLE_FL:
             raise FsError(errno.EPERM)
         count = len(data)
@@ -511,26 +301,26 @@ class FileIo:
             if self.terms is not None and (self.terms.read_only or (not handle.append and offset < file.data.size)):
                 raise self.terms.wrong_mode()
             if file.data.mixes(_place(handle, offset), count, handle.append):
-                await self.store(file)
+                await file.store()
             if self._reservation.limited and count:
                 count = await self._reservation.reserve_for(file, _place(handle, offset), count)
             return count, self._put(handle, offset, memoryview(data)[:count], kill_priv)
 
     async def written_before(self, ino: int, fh: int, count: int) -> int:
         """Complete a write whose data another process has taken."""
-        return await self._finish_write(self._handles.files.get(fh) or await self.handle(ino, fh), fh, count)
+        return await self._finish_write(self._handles.files.get(fh) or await self._table.handle(ino, fh), fh, count)
 
     async def _finish_write(self, handle: Handle, fh: int, count: int) -> int:
         file, ino = handle.file, handle.file.ino
         if handle.only_appends and file.has_pages:
             await self._drop_pages(file)
         if handle.sync or self.sync:
-            await self._flush(file, handle)
+            await file.flush(handle)
             settled = self._meta.settled(ino)
             if settled is not None:
                 await settled
             if _is_direct(flags_of(fh)):
-                await self.visible(ino)
+                await self._cache.visible(ino)
         return count
 
     async def _drop_pages(self, file: OpenFile) -> None:
@@ -543,80 +333,6 @@ class FileIo:
             cleared = kernel.cleared([file.ino])
             if cleared is not None:
                 await cleared
-
-    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
-        handle = self._handles.files.get(fh)
-        if handle is None:
-            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
-        if not handle.writable:
-            return None
-        file = handle.file
-        if handle.losses == file.losses and (not file.dirty or file.unlinked):
-            return self._closing(file, handle)
-        return self._publish_closed(file, handle)
-
-    async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
-        await self._flush(file, handle)
-        if (waiting := self._closing(file, handle)) is not None:
-            await waiting
-
-    def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
-        """What a close waits for when the data is committed."""
-        drained = None if file.unlinked else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
-        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
-
-    async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
-        await drained
-        if handle.losses != handle.file.losses:  # the commit was refused: `mv` must keep its source
-            await self._flush(handle.file, handle)
-        await self.visible(handle.file.ino)
-
-    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
-        handle = self._handles.files.get(fh)
-        if handle is None:
-            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
-        file = handle.file
-        if handle.losses == file.losses and not file.dirty:
-            return self._meta.visible(ino)
-        return self._publish(file, handle)
-
-    async def _report_loss(self, ino: int, fh: int) -> None:
-        handle = await self.handle(ino, fh)
-        await self._publish(handle.file, handle)
-
-    async def _publish(self, file: OpenFile, handle: Handle) -> None:
-        await self._flush(file, handle)
-        await self.visible(file.ino)
-
-    async def visible(self, ino: int) -> None:
-        """Wait until other mounts show the stored contents. The caller must not hold `file.exclusive`."""
-        waiting = self._meta.visible(ino)
-        if waiting is not None:
-            await waiting
-
-    async def _flush(self, file: OpenFile, handle: Handle | None = None) -> None:
-        """Store all data written so far."""
-        if file.busy:
-            async with file.exclusive:
-                pass
-        if handle is not None and handle.losses != file.losses:
-            handle.losses = file.losses
-            if handle.writable:
-                raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
-        try:
-            if file.used is not None:
-                await file.used.flush()
-        except Refusal as refusal:
-            if handle is not None:
-                file.refusal = refusal
-            raise
-        if not file.dirty:
-            file.killing = False
-
-    async def store(self, file: OpenFile) -> None:
-        """Store written data. The caller holds `file.exclusive`."""
-        await file.data.flush()
-        file.killing = False
 
     # size
 
@@ -634,7 +350,7 @@ class FileIo:
             return await self._ask_attr(file.ino)  # O_TRUNC of an empty file, for example
         async with file.exclusive:
             if file.fixed and file.stale:
-                await self._refresh(file)
+                await self._table.refresh(file)
             if file.fixed:  # the server would refuse the change: check before dropping data
                 raise FsError(errno.EPERM)
             if change.size < file.data.size:
@@ -645,7 +361,7 @@ class FileIo:
                 attr, response = await self._change(file, pb.Request(setattr=change))
                 if not response.count:  # a long file is truncated in several steps
                     break
-        await self.visible(file.ino)
+        await self._cache.visible(file.ino)
         return attr
 
     # ranges
@@ -657,7 +373,7 @@ class FileIo:
 
     async def _fallocate(self, ino: int, fh: int, change: pb.Fallocate) -> None:
         """Repeat the request until the whole range is done: each one changes a limited number of chunks."""
-        file = await self._current(ino, fh)
+        file = await self._table.current(ino, fh)
         async with file.exclusive:
             while True:
                 _, response = await self._change_range(file, change.offset, pb.Request(fallocate=change))
@@ -665,7 +381,7 @@ class FileIo:
                     break
                 change.offset += response.count
                 change.length -= response.count
-        await self.visible(ino)
+        await self._cache.visible(ino)
 
     async def copy_range(
         self, ino: int, fh: int, offset: int, ino2: int, fh2: int, offset2: int, length: int, caller: Caller
@@ -674,22 +390,22 @@ class FileIo:
 
         Only the service shares slices: a journal may arrive after another mount has changed the source. Between small leased
         files, the mount copies the bytes instead, so that it need not wait for the service."""
-        source, target = await self._current(ino, fh), await self._current(ino2, fh2)
+        source, target = await self._table.current(ino, fh), await self._table.current(ino2, fh2)
         if source is not target:
-            await self._flush(source)
+            await source.flush()
         killing = not keeps_set_id(caller)
         count = min(length, source.data.size - offset) if source is not target and self._meta.is_leased(ino) else 0
         if 0 < count <= self._meta.write_back_bytes(ino2) - offset2:
             data = memoryview(b"".join(await result_of(source.data.read(offset, count))))
             count = await result_of(self.write(ino2, fh2, offset2, data, killing))
-            await self._flush(target)
+            await target.flush()
         else:
             change = pb.CopyRange(ino=ino, offset=offset, ino2=ino2, offset2=offset2, length=length, kill_priv=killing)
             async with target.exclusive:
                 count = (await self._change_range(target, offset2, pb.Request(copy_range=change)))[1].count
         if count:
             self._times.note_unasked_if_due(ino)
-        await self.visible(ino2)
+        await self._cache.visible(ino2)
         return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
@@ -706,7 +422,7 @@ class FileIo:
         """Have the metadata service change a file's contents. The caller holds `file.exclusive`. Dirty data is stored first:
         the change must apply on top of it, and no later commit may set the times back."""
         if file.dirty:
-            await self.store(file)
+            await file.store()
         tick = self._attrs.tick
         try:
             response = await self._meta.change(change)
@@ -726,15 +442,9 @@ class FileIo:
         return file.data.seek(offset, whence)
 
     async def _lseek(self, ino: int, fh: int, offset: int, whence: int) -> int:
-        file = await self._current(ino, fh)
+        file = await self._table.current(ino, fh)
         found = file.data.seek(offset, whence)
         return found if isinstance(found, int) else await found
-
-    def fence(self, fh: int) -> None:
-        """Refuse all further writes through this handle. `sync` sends them through `_write_slowly`, which checks `fenced`."""
-        handle = self._handles.files.get(fh)
-        if handle is not None:
-            handle.fenced = handle.sync = True
 
 
 @lru_cache(256)

@@ -31,7 +31,7 @@ from keelfs.client.operations import LockRange
 from keelfs.protos import meta_pb2 as pb
 
 if TYPE_CHECKING:
-    from keelfs.client.files.file_io import FileIo
+    from keelfs.client.files.file_table import FileTable
     from keelfs.client.files.metadata_cache import MetadataCache
 
 F_UNLCK: Final = 2
@@ -78,7 +78,7 @@ class LockLog(Protocol):
 class Locks:
     """Wraps the flush and release of `files`."""
 
-    def __init__(self, cache: MetadataCache, files: FileIo) -> None:
+    def __init__(self, cache: MetadataCache, files: FileTable) -> None:
         self._cache = cache
         self._meta = cache.meta
         self._files = files

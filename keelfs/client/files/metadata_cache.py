@@ -287,6 +287,12 @@ class MetadataCache:
 
     # background work
 
+    async def visible(self, ino: int) -> None:
+        """Wait until other mounts show the stored contents. The caller must not hold `file.exclusive`."""
+        waiting = self.meta.visible(ino)
+        if waiting is not None:
+            await waiting
+
     def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
         """Run `work` in the background; a failure is logged."""
         return self._tasks.start(self._logged(work, what))

@@ -11,13 +11,14 @@ number holds the relevant open flags (`_FLAGS`), the rest is a counter.
 from __future__ import annotations
 
 import asyncio
+import errno
 import itertools
 import os
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
 
-from keelfs.base.errors import Refusal
+from keelfs.base.errors import FsError, Refusal
 from keelfs.client.attr import Attr, data_version_of, size_of, with_local_writes
 from keelfs.client.cache.directory import CachedDirectory
 from keelfs.client.data.data_api import DataPath, FileData
@@ -116,6 +117,30 @@ class OpenFile:
             seen = with_local_writes(attr, max(size, known), mtime_ns, data.written_ns, self.killing, written)
             merged = self._merged = (attr, size, mtime_ns, seen)
         return merged[3]
+
+    async def flush(self, handle: Handle | None = None) -> None:
+        """Store all data written so far. `handle`: the one through which a program asks, and learns of losses."""
+        if self.busy:
+            async with self.exclusive:
+                pass
+        if handle is not None and handle.losses != self.losses:
+            handle.losses = self.losses
+            if handle.writable:
+                raise FsError(errno.EIO, "written data could not be stored in the file; see the log")
+        try:
+            if self.used is not None:
+                await self.used.flush()
+        except Refusal as refusal:
+            if handle is not None:
+                self.refusal = refusal
+            raise
+        if not self.dirty:
+            self.killing = False
+
+    async def store(self) -> None:
+        """Store written data. The caller holds `exclusive`."""
+        await self.data.flush()
+        self.killing = False
 
 
 @lru_cache(256)

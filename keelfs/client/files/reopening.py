@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr, version_of
-from keelfs.client.files.file_io import FileIo
+from keelfs.client.files.file_table import FileTable
 from keelfs.client.files.metadata_cache import MetadataCache
 from keelfs.client.files.open_files import OpenFile
 from keelfs.protos import meta_pb2 as pb
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 
 class Reopening:
-    def __init__(self, cache: MetadataCache, io: FileIo) -> None:
+    def __init__(self, cache: MetadataCache, table: FileTable) -> None:
         self.aside_files: SetAsideFiles | None = None  # without one, written data that cannot be committed is discarded
         self._cache = cache
-        self._io = io
+        self._table = table
         self._meta = cache.meta
         self._attrs = cache.attrs
         self._files = cache.files
@@ -84,7 +84,7 @@ class Reopening:
         file.killing = False
         file.data.stop_commits()
         for fh in [fh for fh, handle in self._handles.files.items() if handle.file is file] if fences else ():
-            self._io.fence(fh)
+            self._table.fence(fh)
 
     def _start(self, file: OpenFile, path: Awaitable[None]) -> None:
         self._cache.run_in_background(path, f"opening inode {file.ino} again")
@@ -96,7 +96,7 @@ class Reopening:
             async with file.exclusive:
                 yield
         finally:
-            self._io.closed(file)
+            self._table.closed(file)
 
     async def _commit_and_open(self, file: OpenFile) -> None:
         """Commit what was written before the session ended. If the server refuses it, set it aside."""
@@ -104,7 +104,7 @@ class Reopening:
             if self.aside_files is not None:
                 try:
                     if file.dirty:
-                        await self._io.store(file)
+                        await file.store()
                 except FsError as error:  # the condition stays: a refused commit may still wait for the next stream
                     self.stop_commits(file, fences=True)
                     await self._set_aside(file, error.detail or str(error))

@@ -1,0 +1,291 @@
+"""The life of an open file, from its open at the server, through flush and fsync, to its last release.
+
+- The first open of a removed file by a process fails with ESTALE. The kernel then looks the name up again, and finds or creates
+  the file that has it now. A process that wants the removed file, by its path in the trash or through /proc/PID/fd, gets it at
+  the second attempt.
+- Written data is stored by flush (close(2)), fsync, O_SYNC, or when the data path's buffer fills. The next flush or fsync
+  reports errors. `release` never waits: remaining dirty data is stored in the background.
+- Data that the service refuses is discarded when no handle is left that could try again, even if readers keep the file open.
+- Under a lease, a flush that has waited for the store also waits until the service has the commit. That adds little, and the
+  file then survives the mount. The flush of a new file waits too if its create has gone ahead of its data (lease/batcher.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from collections.abc import Awaitable, Iterable
+from typing import Final
+
+from keelfs.base.bounded import Recent
+from keelfs.base.errors import FsError, Refusal
+from keelfs.client.attr import Attr, data_version_of, is_named, size_of, version_of
+from keelfs.client.files.metadata_cache import MetadataCache
+from keelfs.client.files.namespace import cred_of
+from keelfs.client.files.open_files import Handle, OpenFile, flags_of
+from keelfs.client.operations import Caller
+from keelfs.client.session.slice_service import first_map
+from keelfs.objects.slices import CHUNK_BYTES
+from keelfs.protos import meta_pb2 as pb
+
+_FMODE_EXEC: Final = 0o40  # the kernel adds this to the flags of open(2) to execute a program
+_FLAGS_SENT: Final = os.O_ACCMODE | os.O_APPEND | os.O_TRUNC | _FMODE_EXEC
+_DOUBTED_MAX: Final = 1000
+SYSTEM: Final = Caller(0, 0, 0)
+
+
+class FileTable:
+    """Adds the entries of `cache.files`, and removes them."""
+
+    def __init__(self, cache: MetadataCache) -> None:
+        self._cache = cache
+        self._meta = cache.meta
+        self._attrs = cache.attrs
+        self._files = cache.files
+        self._handles = cache.handles
+        self._late = cache.late_holds
+        self._late.on_due = self._hold_in_background
+        #: Removed files, and the processes that got ESTALE for them.
+        self._doubted: Recent[tuple[int, int], bool] = Recent(_DOUBTED_MAX)
+
+    # opening
+
+    async def ask_open(self, ino: int, flags: int, caller: Caller) -> tuple[OpenFile, Attr]:
+        """Open at the server. Increments the file's `opens`; the caller must create a handle or call `closed`."""
+        tick = self._attrs.tick
+        known = self._attrs.get(ino)
+        reads = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC
+        wanted = reads and (known is None or 0 < size_of(known) <= CHUNK_BYTES)
+        if known is not None and self._cache.pages.get(ino) == data_version_of(known):
+            wanted = False  # the kernel probably has the pages, and sends no read
+        asking = pb.Open(ino=ino, flags=flags & _FLAGS_SENT, want_slices=wanted, cred=cred_of(caller))
+        try:
+            response = await self._meta.read(pb.Request(open=asking))
+        except FsError:
+            self._attrs.drop(ino)  # if the file is gone, the kernel repeats the lookup, which must not find it in the cache
+            raise
+        if response.removed and self._is_doubtful(ino, caller):
+            self._attrs.drop(ino)
+            self._meta.release(ino)
+            raise FsError(errno.ESTALE, "the file was removed; its name may belong to another file now")
+        attr = self._cache.learn(response.attr, tick)
+        if self._cache.kernel is not None and (known is None or version_of(known) != version_of(attr)):
+            self._cache.kernel.invalidate_inode(ino, data=False)  # it may have an old size, and would read no further
+        file = self.opening(attr)
+        file.holds += 1
+        file.stale |= not self._attrs.fresh(ino, tick)  # an invalidation that overtook the answer found no open file
+        file.refresh(attr)
+        if not (file.stale or response.removed or flags & os.O_ACCMODE or self._meta.is_leased(ino)):
+            self._cache.opens.put(ino, data_version_of(attr))
+        if response.extents and not file.dirty and attr.raw == response.attr and file.version == version_of(attr):
+            file.data.prime(first_map(response))
+        return file, attr
+
+    def _is_doubtful(self, ino: int, caller: Caller) -> bool:
+        """Whether the process may have found the removed file by a name that the kernel has cached."""
+        file, asking = self._files.get(ino), (ino, caller.pid)
+        if caller is SYSTEM or (file is not None and file.unlinked) or self._doubted.get(asking):
+            return False
+        if self._cache.repeated_lookups.has_found(ino, caller.pid):
+            return False  # found by a repeated lookup, which the kernel does only once
+        self._doubted.put(asking, True)
+        return True
+
+    def opening(self, attr: Attr) -> OpenFile:
+        """Return the open file for these attributes and increment its `opens`."""
+        ino = attr.ino
+        file = self._files.get(ino)
+        if file is None:
+            file = self._files[ino] = OpenFile(ino, self._cache.data, attr, attr.version)
+        file.opens += 1
+        return file
+
+    def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
+        """The session counts the hold at once, so that an attach lists the file."""
+        self._meta.hold(file.ino)
+        file.holds += 1
+        file.opens += 1
+        return self._cache.run_in_background(self._hold(file), f"holding inode {file.ino} open")
+
+    async def _hold(self, file: OpenFile) -> None:
+        try:
+            tick = self._attrs.tick
+            response = await self._meta.read(pb.Request(open=pb.Open(ino=file.ino, cred=cred_of(SYSTEM))))
+            self._meta.release(file.ino)  # the answer has added a second hold
+            self._cache.learn(response.attr, tick)
+        except FsError:
+            file.stale = True  # the file is gone; the next read reports it
+            raise
+        finally:
+            self._late.remove(file)
+            self.closed(file)
+
+    async def handle(self, ino: int, fh: int) -> Handle:
+        """Reopen a file whose handle number another process issued."""
+        file, _ = await self.ask_open(ino, flags_of(fh), SYSTEM)
+        made = self._handles.files.get(fh)
+        if made is not None:  # another request was faster
+            self.closed(file)
+            return made
+        made = self._handles.files[fh] = Handle(file, flags_of(fh))
+        if self._handles.is_lost(fh):
+            self.fence(fh)
+            made.losses = -1
+        return made
+
+    def adopt(self, attr: Attr, handles: Iterable[int]) -> OpenFile:
+        """Take over a file that the session holds open, with the handles of another process. Call `closed` afterwards."""
+        file = self.opening(attr)
+        file.holds, file.has_pages, file.unlinked = 1, True, not is_named(attr)
+        file.refresh(attr)
+        for fh in handles:
+            file.opens += 1
+            self._handles.files[fh] = Handle(file, flags_of(fh))
+        return file
+
+    def share(self, file: OpenFile) -> int:
+        """Return a handle for the mount's own use. It can write, but does not keep refused data."""
+        file.opens += 1
+        fh = self._handles.open_file(file, os.O_RDWR)
+        self._handles.files[fh].become_reader()
+        return fh
+
+    async def current(self, ino: int, fh: int) -> OpenFile:
+        """Return the file with current attributes: another mount may have changed it, or another process issued the handle."""
+        file = self._files.get(ino)
+        if file is None:
+            file = (self._handles.files.get(fh) or await self.handle(ino, fh)).file
+        if file.stale:
+            async with file.exclusive:
+                if file.stale:
+                    await self.refresh(file)
+        return file
+
+    async def refresh(self, file: OpenFile) -> None:
+        """Fetch the file's attributes. The caller holds `file.exclusive`."""
+        tick = self._attrs.tick
+        response = await self._meta.read(pb.Request(getattr=pb.GetAttr(ino=file.ino)))
+        self._cache.learn(response.attr, tick)
+        file.stale = not self._attrs.fresh(file.ino, tick)
+
+    def fence(self, fh: int) -> None:
+        """Refuse all further writes through this handle. `sync` sends them the slow way, which checks `fenced`."""
+        handle = self._handles.files.get(fh)
+        if handle is not None:
+            handle.fenced = handle.sync = True
+
+    # flush and fsync
+
+    def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None:
+        handle = self._handles.files.get(fh)
+        if handle is None:
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        if not handle.writable:
+            return None
+        file = handle.file
+        if handle.losses == file.losses and (not file.dirty or file.unlinked):
+            return self._closing(file, handle)
+        return self._publish_closed(file, handle)
+
+    async def _publish_closed(self, file: OpenFile, handle: Handle) -> None:
+        await file.flush(handle)
+        if (waiting := self._closing(file, handle)) is not None:
+            await waiting
+
+    def _closing(self, file: OpenFile, handle: Handle) -> Awaitable[None] | None:
+        """What a close waits for when the data is committed."""
+        drained = None if file.unlinked else self._meta.drained() if file.is_bulky else self._meta.closing(file.ino)
+        return self._meta.visible(file.ino) if drained is None else self._visible_after(drained, handle)
+
+    async def _visible_after(self, drained: Awaitable[None], handle: Handle) -> None:
+        await drained
+        if handle.losses != handle.file.losses:  # the commit was refused: `mv` must keep its source
+            await handle.file.flush(handle)
+        await self._cache.visible(handle.file.ino)
+
+    def fsync(self, ino: int, fh: int, datasync: bool) -> Awaitable[None] | None:
+        handle = self._handles.files.get(fh)
+        if handle is None:
+            return self._report_loss(ino, fh) if self._handles.is_lost(fh) else None
+        file = handle.file
+        if handle.losses == file.losses and not file.dirty:
+            return self._meta.visible(ino)
+        return self._publish(file, handle)
+
+    async def _report_loss(self, ino: int, fh: int) -> None:
+        handle = await self.handle(ino, fh)
+        await self._publish(handle.file, handle)
+
+    async def _publish(self, file: OpenFile, handle: Handle) -> None:
+        await file.flush(handle)
+        await self._cache.visible(file.ino)
+
+    # closing
+
+    def release(self, ino: int, fh: int) -> None:
+        handle = self._handles.files.pop(fh, None)
+        if handle is not None:
+            handle.file.readers -= handle.is_reader
+            self.closed(handle.file)
+
+    def stop_writing(self, fh: int) -> None:
+        """The program has closed this handle, but its release is delayed."""
+        handle = self._handles.files.get(fh)
+        if handle is not None:
+            handle.become_reader()
+            self._after_writers(handle.file)
+
+    def closed(self, file: OpenFile) -> None:
+        """Give up one of the file's `opens`."""
+        file.opens -= 1
+        self._after_writers(file)
+
+    def _after_writers(self, file: OpenFile) -> None:
+        if file.opens > file.readers:  # a writer, or a call that is using the file, will come here again
+            return
+        if file.busy or (file.dirty and not file.unlinked):
+            self._cache.start_now(self._store_remaining(file), f"storing the written data of inode {file.ino}")
+        elif not file.opens:
+            self._drop(file)
+
+    async def _store_remaining(self, file: OpenFile) -> None:
+        """Store the data of a file that has no writer any more. If its last flush was refused, do not try again: the
+        program's next open must not show the data."""
+        file.storing += 1
+        try:
+            if file.refusal is not None and file.dirty:
+                raise file.refusal
+            await file.flush()
+        except Refusal:
+            await self._discard(file)
+            raise
+        finally:
+            file.storing -= 1
+            if not (file.opens or file.storing) and self._files.get(file.ino) is file:
+                self._drop(file)
+
+    async def _discard(self, file: OpenFile) -> None:
+        """Discard refused data that readers would see. Without readers, `_drop` does that."""
+        async with file.exclusive:
+            if file.dirty and file.opens == file.readers > 0 and file.storing == 1:
+                file.losses += file.refusal is None  # nobody has been told yet
+                self._cache.reservation.clean(file.ino)
+                self._cache.misplaced(file.ino)  # while the file still has the size that the kernel knows
+                await file.data.discard()
+                self._cache.misplaced(file.ino)  # reads have filled pages meanwhile
+
+    def _drop(self, file: OpenFile) -> None:
+        if file.dirty:  # the data is discarded below: it could not be stored, or the file was removed
+            self._cache.misplaced(file.ino)
+        del self._files[file.ino]
+        self._late.remove(file)
+        self._cache.reservation.clean(file.ino)
+        for _ in range(file.holds):
+            self._meta.release(file.ino)
+        if file.used is None:
+            return
+        if not self._meta.is_leased(file.ino):
+            self._cache.opens.update(file.ino, file.used.version, file.used.first_map)
+        if (closing := file.used.close()) is not None:
+            self._cache.run_in_background(closing, f"closing inode {file.ino}")
