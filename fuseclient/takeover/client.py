@@ -8,15 +8,15 @@ from __future__ import annotations
 import asyncio
 import errno
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Final, Unpack
 
+from keelfs.base.clock import Alarm
 from keelfs.base.errors import ClientError, FsError
 from keelfs.client.attr import Attr
 from keelfs.client.lease.replay import Made
 from keelfs.client.lease.router import Router
-from keelfs.client.session.meta_client import LeaseRouter, MetaClient
+from keelfs.client.session.meta_client import ConnectOptions, MetaClient
 from keelfs.client.session.session import NEVER, FrameLimits, Session
-from keelfs.client.session.tls import ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.declaration import Does, Successor
 from keelfs.core.footprint import NOTHING_SEEN
@@ -150,27 +150,29 @@ class RecordedSession(Session):
                 self._changes.submitted(pb.Request.FromString(raw), uniques.get(seqs[number], 0))
 
 
-class RepeatedChanges:
+class RecordedClient(MetaClient):
     """Answers a change from the records if the kernel repeats a request for which an earlier worker has made it.
     `drop_caches` is called first, because that answer may be out of date."""
 
-    def __init__(self, records: VolumeRecords, session: Session) -> None:
+    def __init__(
+        self, records: VolumeRecords, url: VolumeUrl, name: str, session: Session, **options: Unpack[ConnectOptions]
+    ) -> None:
+        super().__init__(url, name, session, **options)
         self.drop_caches: Callable[[], None] = lambda: None
         self._records = records
-        self._session = session
         self._loop = asyncio.get_running_loop()
         self._due: list[tuple[_Answer, pb.Response]] = []
 
-    def intercept(self, request: pb.Request) -> _Answer | None:
-        """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
+    def change(self, request: pb.Request) -> _Answer:
+        """Make a change, unless it is repeated. A new one gets the number of the kernel's request, for RecordedSession."""
         unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
         is_own = kind in _ONCE
         request.id = unique if is_own else 0
         first = requests.repeated(unique, f"{self._records.changes.prefix}{kind}") if is_own and requests.earlier else None
         if first is None:
-            return None
+            return super().change(request)
         if kind in _OPENING and not first.errno:
-            self._session.hold(Attr(first.attr).ino)
+            self.session.hold(Attr(first.attr).ino)
         answer: _Answer = self._loop.create_future()
         if not self._due:
             self._loop.call_soon(self._answer)
@@ -193,22 +195,10 @@ class WorkerSession:
     """Joins a MetaClient to the records. Call `attach` before using `meta`."""
 
     def __init__(
-        self,
-        records: VolumeRecords,
-        url: VolumeUrl,
-        name: str,
-        access: ConnectionSecurity,
-        options: pb.Attach,
-        router: Callable[[MetaClient], LeaseRouter] | None,
-        node: str,
-        *,
-        is_on_trial: bool,
+        self, records: VolumeRecords, url: VolumeUrl, name: str, *, is_on_trial: bool, **options: Unpack[ConnectOptions]
     ) -> None:
         self.session = RecordedSession(records, is_on_trial=is_on_trial)
-        self.repeated = RepeatedChanges(records, self.session)
-        self.meta = MetaClient(
-            url, name, self.session, access=access, options=options, router=router, node=node, intercept=self.repeated.intercept
-        )
+        self.meta = RecordedClient(records, url, name, self.session, **options)
         #: The unanswered changes of earlier workers.
         self.inherited: list[tuple[pb.Request, _Answer]] = []
         #: The session in which earlier workers held their files open; 0 = none.
@@ -218,6 +208,7 @@ class WorkerSession:
         self._router = self.meta.router if isinstance(self.meta.router, Router) else None
         self._saved = records.changes.session
         self._created = [] if self._saved is None else self._restore(self._saved)
+        self._releasing = Alarm(self._release_created)
         self._is_attached = False
         if self._router is not None:
             self._record_leases(self._router)
@@ -239,7 +230,7 @@ class WorkerSession:
                 if self._is_on_trial and not self._was_waking:  # the servers have refused to wake the session
                     self._records.end_waking()
                 raise
-            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, self._created)
+            self._releasing.set(_CREATED_S)
         self._is_attached = True
 
     def report_loss(self) -> None:
@@ -269,19 +260,19 @@ class WorkerSession:
             self.meta.hold(ino)
         return created
 
-    def _release_created(self, created: list[int]) -> None:
+    def _release_created(self) -> None:
         if self.meta.sender.error is not None:  # the session is over
             return
         if not self.meta.connected or not all(answer.done() for _, answer in self.inherited) or self._records.requests.earlier:
-            asyncio.get_running_loop().call_later(_CREATED_S, self._release_created, created)
+            self._releasing.set(_CREATED_S)
             return
         for request, answer in self.inherited:  # the session holds what they have created; the leases release their own
             is_leased = self._router is not None and request.at_ns
             if request.WhichOneof("op") in _OPENING and not is_leased and answer.exception() is None:
-                created.append(Attr(answer.result().attr).ino)
+                self._created.append(Attr(answer.result().attr).ino)
         self.inherited = []
         if self.session.id == self.inherited_id and not self.session.was_dormant:
-            for ino in created:
+            for ino in self._created:
                 self.meta.release(ino)
 
     def _record_leases(self, router: Router) -> None:

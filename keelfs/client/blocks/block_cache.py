@@ -10,12 +10,11 @@ import asyncio
 import errno
 import hashlib
 import os
-import time
 import zlib
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from keelfs.base.clock import Clock, LoopClock
+from keelfs.base.clock import Alarm, Clock
 from keelfs.base.errors import ClientError
 from keelfs.base.log import get_logger
 from keelfs.base.workers import Workers
@@ -41,21 +40,12 @@ _log = get_logger(__name__)
 class BlockCache:
     """For the event loop. `identity` and `owner`: see CacheDisk."""
 
-    def __init__(
-        self,
-        settings: CacheSettings,
-        identity: str,
-        owner: str = "",
-        clock: Clock | None = None,
-        now_ns: Callable[[], int] = time.time_ns,
-    ) -> None:
+    def __init__(self, settings: CacheSettings, identity: str, owner: str = "", clock: Clock | None = None) -> None:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
-        self.disks = [
-            CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner, now_ns) for one in settings.directories
-        ]
+        self.disks = [CacheDisk(one, identity, self._limit_bytes, settings.free_share, owner) for one in settings.directories]
         self._drives = [_Drive(disk) for disk in self.disks]
-        self._clock = clock or LoopClock()
-        self._watchdog = self._clock.call_later(TICK_S, self._tick)
+        self._watchdog = Alarm(self._tick, clock)
+        self._watchdog.set(TICK_S)
 
     @property
     def used(self) -> int:
@@ -116,12 +106,12 @@ class BlockCache:
 
     def close(self) -> None:
         """Waits for no disk. Calls that are under way end with None."""
-        self._watchdog.cancel()
+        self._watchdog.close()
         for drive in self._drives:
             drive.close()
 
     def _tick(self) -> None:
-        self._watchdog = self._clock.call_later(TICK_S, self._tick)
+        self._watchdog.set(TICK_S)
         for drive in self._drives:
             drive.tick()
 

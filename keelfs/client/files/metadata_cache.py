@@ -77,7 +77,7 @@ class MetadataCache:
         self.late_holds = LateHolds(hold_after_s)
         self.targets: Recent[int, bytes] = Recent(_TARGETS_MAX)
         self.xattrs = AbsentXattrs()
-        self.repeated_lookups = RepeatedLookups(meta.release)
+        self.repeated_lookups = RepeatedLookups(meta)
         #: inode -> data_version of the pages that the kernel may hold; writes of this mount keep it current
         self.pages: Recent[int, int] = Recent(_PAGES_MAX)
         self._expires_soon = kernel_ttl_s <= _SOON_S
@@ -286,6 +286,12 @@ class MetadataCache:
             await asyncio.sleep(0)
 
     # background work
+
+    async def visible(self, ino: int) -> None:
+        """Wait until other mounts show the stored contents. The caller must not hold `file.exclusive`."""
+        waiting = self.meta.visible(ino)
+        if waiting is not None:
+            await waiting
 
     def run_in_background(self, work: Awaitable[object], what: str) -> asyncio.Task[object]:
         """Run `work` in the background; a failure is logged."""
