@@ -205,8 +205,8 @@ def encode_inode(inode: Inode) -> bytes:
 
 
 def _encode_inode(inode: Inode) -> bytes:
-    """At most one of rdev, allocated and next_cookie is not 0; the type determines which one is stored. Fields that few files
-    use come last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
+    """Encode an inode. Its type selects which of rdev, allocated and next_cookie is stored; the others are 0. Rare fields come
+    last and are omitted if empty: the lengths of the attributes' names and of all attributes, then ACLs and flags."""
     # By position here and in decode_inode, because names would double the time (test_core_codec.py guards the order).
     (_, mode, uid, gid, nlink, size, volume, parent, rdev, allocated, cookie, at, mt, ct, bt, version, data) = inode[:17]
     own, rare = allocated or cookie or rdev, inode[17:]
@@ -261,7 +261,7 @@ def inode_version(value: bytes) -> int:
 
 
 def inode_is_plain(value: bytes) -> bool:
-    """True only if an encoded inode has no attributes, ACLs or flags. Checks nothing."""
+    """Whether an encoded inode has the short form, without attributes, ACLs or flags. Validates nothing."""
     return len(value) == _INODE_BYTES
 
 
@@ -301,7 +301,7 @@ def encode_listing(ino: int, kind: int, name: bytes) -> bytes:
 
 
 def decode_listing(value: bytes) -> tuple[Ino, int, bytes]:
-    """Number, type, name."""
+    """Decode a listing's value into inode number, type and name."""
     if len(value) <= _LISTING.size or value[0] & 0xF0 != _SHORT:
         raise _corrupt("listing", value)
     first, ino = _LISTING.unpack_from(value)
@@ -443,7 +443,7 @@ def decode_acl(value: bytes) -> KeptAcl:
 
 
 def encode_ranges(ranges: list[tuple[int, int]]) -> bytes:
-    """First and last of each range, in the order given."""
+    """Encode the first and last number of each range, in the order given."""
     return bytes((VERSION,)) + b"".join([_PAIR.pack(*one) for one in ranges])
 
 

@@ -27,12 +27,11 @@ CTIME_AGE_NS: Final = 15 * 1_000_000_000
 
 
 class Context(NamedTuple):
-    """`version` becomes the version of everything the entry changes. It is the entry's index, until a promotion moves it ahead
-    (cluster/succession.py). `seq` is the item's.
-    `accounting` holds the accounts as changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of
-    day, `wall_ns`, unless a mount's journal sets it back. Both jump with a wrong clock. Whatever expires must count from
-    `entry_ns`, the steady time. `identity`: who has asked the service for the change, if it is no session's. `is_late`: see
-    Item."""
+    """What an operation is applied with. `version` becomes the version of everything the entry changes. It is the entry's
+    index, until a promotion moves it ahead (cluster/succession.py). `seq` is the item's. `accounting` holds the accounts as
+    changed by the entry so far. `now_ns` is for the times of inodes: the entry's time of day, `wall_ns`, unless a mount's
+    journal sets it back. Both jump with a wrong clock. Whatever expires must count from `entry_ns`, the steady time.
+    `identity`: who has asked the service for the change, if it is no session's. `is_late`: see Item."""
 
     version: int
     now_ns: int

@@ -164,7 +164,7 @@ class Op:
     declared: ClassVar[Declaration]
 
     def __repr__(self: Any) -> str:
-        """As that of a dataclass. Generating one for each operation would slow down the start of every mount."""
+        """Format like a dataclass. Generating this for each operation would slow down the start of every mount."""
         shown = [f"{one.name}={getattr(self, one.name)!r}" for one in fields(self) if one.repr]
         return f"{type(self).__name__}({', '.join(shown)})"
 

@@ -346,7 +346,7 @@ def snapshot_name(volume: int, directory: int, name: bytes) -> bytes:
 
 
 def snapshot_age(volume: int, directory: int, scope: int, number: int) -> bytes:
-    """The newest comes first, because scans only go forwards."""
+    """The key that lists a snapshot by age. The newest comes first, because scans only go forwards."""
     return _AGES(SNAPSHOT_AGE, volume, directory, scope) + _U64.pack(U64_MAX - number)
 
 
@@ -356,7 +356,7 @@ def versions_of_all(prefix: bytes) -> bytes:
 
 
 def versions(key: bytes) -> bytes:
-    """No name holds a NUL, so one ends the key."""
+    """The prefix of a key's saved versions. A NUL ends the key, since no name contains one."""
     return versions_of_all(key) + b"\0"
 
 
@@ -374,7 +374,7 @@ def changed(number: int, key: bytes) -> bytes:
 
 
 def vague(volume: int) -> int:
-    """For `changed`, in place of a snapshot's number: the key may have changed after any snapshot of the volume."""
+    """The snapshot number for `changed` which means that the key may have changed after any snapshot of the volume."""
     return U64_MAX - volume
 
 

@@ -293,12 +293,12 @@ def _forget(txn: WriteTxn, session: int, acked: int, now_acked: int) -> int:
 
 
 def turn_mirror(txn: WriteTxn, _: Context, op: entry.TurnMirror) -> Result:
-    """The rules of TurnMirror, which applies an entry of the new source."""
+    """Apply a TurnMirror, which carries an entry of the new source."""
     return mirror.turn(txn, op, apply)
 
 
 def follow_record(txn: WriteTxn, _: Context, record: MirrorRecord) -> Result:
-    """The rules of a MirrorRecord that shares its entry with other operations."""
+    """Apply a MirrorRecord that shares its entry with other operations."""
     (result,) = _results(mirror.follow(txn, (record,), _dispatch))
     return result
 

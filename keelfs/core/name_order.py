@@ -54,7 +54,7 @@ def page(txn: WithSnapshots, directory: Inode, unlisted: bytes, start: bytes, li
 
 
 def _in_order(txn: WithSnapshots, ino: int, start: bytes) -> Iterator[tuple[bytes, Dentry | None]]:
-    """None for a name that was passed over."""
+    """Yield a directory's entries in name order from `start` on, with None for a name that was passed over."""
     held: list[tuple[bytes, Dentry]] = []  # each name begins with the one before it, and has an earlier place
     later = ((name, codec.decode_dentry(value) if value else None) for name, value in txn.names(ino, start))
     for name, dentry in chain(_not_later(txn, ino, start), later):

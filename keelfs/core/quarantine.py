@@ -42,7 +42,7 @@ def encode(quarantine: Quarantine) -> bytes:
 
 
 def decode(value: bytes) -> Quarantine:
-    """Raises CorruptState."""
+    """Decode a quarantine record. Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
         raise CorruptState("a quarantine has an unknown format")
     _, index, since_ns = _FIXED.unpack_from(value)

@@ -270,7 +270,7 @@ def _about_junctions(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
 
 
 def is_junction(inode: Inode) -> bool:
-    """False in a snapshot."""
+    """Whether the inode is a junction. No inode in a snapshot is."""
     return bool(inode.flags & JUNCTION) and namespace.is_live(inode.ino)
 
 
@@ -293,8 +293,7 @@ def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
 
 
 def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
-    """access(2): EACCES unless `cred` has all permissions in `mask` (R_OK 4, W_OK 2, X_OK 1). Also checks if `cred` does not
-    enforce."""
+    """Check as access(2) does, even if `cred` does not enforce: EACCES unless it has all of `mask` (R 4, W 2, X 1)."""
     inode = load(txn, ino)
     if mask & ~7:
         raise FsError(errno.EINVAL, f"access mask {mask:#x}")
@@ -364,12 +363,12 @@ def statfs(txn: ReadTxn, volume: int) -> VolumeStats:
 
 
 def volume(txn: ReadTxn, volume_id: int) -> Volume:
-    """By number; ENOENT."""
+    """The volume with this number, even if it is being loaded or destroyed; ENOENT if there is none."""
     return load_volume(txn, volume_id, loading=True, destroyed=True)
 
 
 def volume_by_name(txn: ReadTxn, name: str) -> Volume:
-    """By name; ENOENT. A volume that is being destroyed is still found (`destroyed`)."""
+    """The volume with this name, even if it is being destroyed (`destroyed`); ENOENT if there is none."""
     require_volume_name(name)
     value = txn.get(keys.volume_name(name))
     if value is None:
@@ -396,7 +395,7 @@ def session(txn: ReadTxn, number: int) -> SessionRecord | None:
 
 
 def leased_until(txn: ReadTxn, session: int) -> int:
-    """See codec.Acked."""
+    """The session's `codec.Acked.leased_until`; 0 if there is no such session."""
     acked = txn.get(keys.session_acked(session))
     return 0 if acked is None else codec.decode_acked(acked).leased_until
 

@@ -61,7 +61,7 @@ class Grant:
 
     @property
     def subject(self) -> tuple[Role, str, bytes]:
-        """An identity has at most one grant with the same subject."""
+        """The role, volume and path. An identity has at most one grant for each subject."""
         return self.role, self.volume, self.path
 
     @property
@@ -133,7 +133,7 @@ def encode(grant: Grant) -> str:
 
 
 def decode(text: str | bytes) -> Grant:
-    """Raises FsError(EINVAL), whose detail says what is wrong."""
+    """Parse a grant from JSON text. Raises FsError(EINVAL), whose detail says what is wrong."""
     if len(text) > TEXT_MAX:
         raise _invalid(f"it is longer than {TEXT_MAX} bytes")
     try:

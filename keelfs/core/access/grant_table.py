@@ -28,7 +28,7 @@ EMPTY: Final = b"\x01"
 
 @lru_cache(4096)
 def decode(key: bytes, value: bytes) -> tuple[Grant, ...]:
-    """Raises CorruptState."""
+    """Decode the stored grants of one identity. Raises CorruptState."""
     try:
         found = tuple(map(grants.decode, value[1:].splitlines()))
     except FsError as error:
@@ -65,7 +65,7 @@ def every(txn: ReadTxn) -> Iterator[Grant]:
 
 
 def add(txn: WriteTxn, _ctx: Context, op: AddGrant) -> Result:
-    """Result: existed, if it replaces a grant with the same subject. EINVAL for an invalid grant, E2BIG for one too many."""
+    """Add a grant, or replace the one with its subject (result: existed). EINVAL if it is invalid, E2BIG for too many."""
     new = grants.decode(op.grant_json)
     old = of_name(txn, new.name)
     kept = [one for one in old if one.subject != new.subject]
@@ -76,7 +76,7 @@ def add(txn: WriteTxn, _ctx: Context, op: AddGrant) -> Result:
 
 
 def revoke(txn: WriteTxn, _ctx: Context, op: RevokeGrant) -> Result:
-    """Result: count of the revoked grants. ENOENT if there was none."""
+    """Revoke one of a name's grants, or all if no role is given. Result: their count. ENOENT if there was none."""
     old = of_name(txn, op.name)
     kept = [one for one in old if op.role and one.subject != (op.role, op.volume_name, op.path)]
     if len(kept) == len(old):

@@ -28,7 +28,7 @@ TEXT_MAX: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class BackupSettings:
-    """`archive`: the ID of the cluster's backups in `store`. It outlasts restores. `secret`: the recovery key. `since_s`: when
+    """Where backups go. `archive`: their ID in `store`, which outlasts restores. `secret`: the recovery key. `since_s`: when
     the archive was created. All are empty after an administrator has turned backups off."""
 
     archive: str = ""
@@ -42,7 +42,7 @@ class BackupSettings:
 
 @dataclass(frozen=True, slots=True)
 class Rehearsal:
-    """`error`: what a restore would lack. `warning`: what could not be checked, or may do harm later."""
+    """A rehearsal's result. `error`: what a restore would lack. `warning`: what was not checked, or may do harm later."""
 
     at_s: int = 0
     error: str = ""
@@ -65,7 +65,7 @@ def archive_id(txn: ReadTxn) -> str:
 
 @lru_cache(4)
 def decode_settings(value: bytes) -> BackupSettings:
-    """Raises CorruptState."""
+    """Decode the stored backup settings. Raises CorruptState."""
     try:
         found = _fields(value)
         return BackupSettings(str(found["archive"]), str(found["store"]), bytes.fromhex(found["secret"]), int(found["since_s"]))
@@ -80,7 +80,7 @@ def rehearsal(txn: ReadTxn) -> Rehearsal:
 
 
 def decode_rehearsal(value: bytes) -> Rehearsal:
-    """Raises CorruptState."""
+    """Decode the result of the last rehearsal. Raises CorruptState."""
     try:
         found = _fields(value)
         return Rehearsal(int(found["at_s"]), str(found["error"]), str(found["warning"]))

@@ -37,9 +37,9 @@ _PLACE: Final = struct.Struct(">cBIq")
 
 
 class Group(NamedTuple):
-    """`nodes`: their names; empty = all members of the first group, with their roles there. In the other groups' copies, the
-    first group's record lists these members. `founder`: the incarnation of the one node that may found the group.
-    `draining`: it gets no new volumes."""
+    """A Raft group in the catalog. `nodes`: their names; empty = all members of the first group, with their roles there. In the
+    other groups' copies, the first group's record lists these members. `founder`: the incarnation of the one node that may
+    found the group. `draining`: it gets no new volumes."""
 
     number: int
     nodes: tuple[str, ...] = ()
@@ -48,8 +48,8 @@ class Group(NamedTuple):
 
 
 class Place(NamedTuple):
-    """`moves`: how often the volume had moved when it came to this group. `created_ns`: that of the volume. It tells the
-    volumes of one name apart, and orders them: the first group's clock gives it, also to the volumes of other groups."""
+    """Where a volume is. `moves`: how often it had moved when it came to this group. `created_ns` tells the volumes of one name
+    apart, and orders them: the first group's clock gives it, also to the volumes of other groups."""
 
     group: int
     moves: int = 0
@@ -57,7 +57,7 @@ class Place(NamedTuple):
 
     @property
     def rank(self) -> tuple[int, int]:
-        """Of two places for a name, the higher one is valid: that of the newer volume, or of its later move."""
+        """The sort key of places for one name. The highest is valid: that of the newer volume, or of its later move."""
         return self.created_ns, self.moves
 
     def op(self, name: str, how: How) -> SetPlace:
@@ -80,7 +80,7 @@ def own_group(txn: ReadTxn) -> int:
 
 
 def exists(txn: ReadTxn) -> bool:
-    """False in a cluster with one group, and in a new group that has not copied the catalog yet."""
+    """Whether this state has a catalog. A cluster with one group has none, nor has a new group until it copies it."""
     return txn.get(keys.OWN_GROUP) is not None
 
 
@@ -92,7 +92,7 @@ def encode_group(one: Group) -> bytes:
 
 
 def decode_group(key: bytes, value: bytes) -> Group:
-    """Raises CorruptState."""
+    """Decode the record of a Raft group. Raises CorruptState."""
     try:
         found = json.loads(value[1:])
         if value[:1] != _VERSION or len(key) != 2 or not FIRST <= key[1] <= GROUPS_MAX:
@@ -104,12 +104,12 @@ def decode_group(key: bytes, value: bytes) -> Group:
 
 
 def groups(txn: ReadTxn) -> list[Group]:
-    """In the order of their numbers. Empty in a cluster with one group."""
+    """All Raft groups, by number. Empty in a cluster with one group."""
     return list(filter(None, [group(txn, key[1]) for key, _ in txn.scan(keys.RAFT_GROUP) if len(key) == 2]))
 
 
 def sound_groups(txn: ReadTxn) -> list[Group]:
-    """Those whose nodes are known."""
+    """The Raft groups whose records can be decoded, so that their nodes are known."""
     found = []
     for key, value in txn.scan(keys.RAFT_GROUP):
         with suppress(CorruptState):
@@ -118,7 +118,8 @@ def sound_groups(txn: ReadTxn) -> list[Group]:
 
 
 def group(txn: ReadTxn, number: int) -> Group | None:
-    """A group with a damaged record still confirms revocations. It may be on any node, and none may found it."""
+    """The group with this number, or None. If its record is damaged, it has neither nodes nor a founder: it still confirms
+    revocations, may be on any node, and none may found it."""
     value = txn.get(key := keys.raft_group(number)) if FIRST <= number <= GROUPS_MAX else None
     try:
         return None if value is None else decode_group(key, value)
@@ -136,7 +137,7 @@ def set_group(txn: WriteTxn, _ctx: Context, op: SetGroup) -> Result:
 
 
 def join(txn: WriteTxn, _ctx: Context, op: JoinCatalog) -> Result:
-    """From now on, this state takes the numbers of this group, above the first group's counters."""
+    """Make this state a member of the catalog: it now takes its group's numbers, above the first group's counters."""
     _require_number(op.group)
     if exists(txn) and own_group(txn) != op.group:
         raise FsError(errno.EEXIST, f"this is Raft group {own_group(txn)}, not {op.group}")
@@ -154,7 +155,7 @@ def _require_number(number: int) -> None:
 
 
 def decode_place(value: bytes) -> Place:
-    """Raises CorruptState."""
+    """Decode the place of a volume. Raises CorruptState."""
     if len(value) != _PLACE.size or value[:1] != _VERSION or not FIRST <= value[1] <= GROUPS_MAX:
         raise CorruptState("the place of a volume has an unknown format")
     return Place(*_PLACE.unpack(value)[1:])
@@ -178,7 +179,7 @@ def names(txn: ReadTxn, prefix: bytes) -> set[str]:
 
 
 def volume_counts(txn: ReadTxn) -> Counter[int]:
-    """By group. Only the first group's state gives its own count."""
+    """The number of volumes in each group. Only the first group's state gives its own count."""
     counts = Counter([value[1] for _, value in txn.scan(keys.PLACE) if len(value) > 1])
     counts[FIRST] = sum(1 for _ in txn.scan(keys.VOLUME_NAME))
     return counts
@@ -236,13 +237,14 @@ def may_create(txn: ReadTxn, name: str) -> bool:
 
 
 def _replaces(new: Place, old: Place) -> bool:
-    """A registration succeeds if it is repeated, or has the higher rank. So does that of the listed group for another volume:
-    it has lost the listed one in a restore."""
+    """Whether a registration may replace the listed place: it repeats it, has a higher rank, or comes from the listed group for
+    another volume. In the last case, that group has lost the listed volume in a restore."""
     return new == old or new.rank > old.rank or (new.group == old.group and new.created_ns != old.created_ns)
 
 
 def set_place(txn: WriteTxn, ctx: Context, op: SetPlace) -> Result:
-    """EEXIST if a registration or release is refused. EIO for damage, which would stop the group: the entry has no volume."""
+    """Reserve, register, release or copy the place of a volume's name. EEXIST if that is refused. Damage gives EIO, because it
+    would otherwise stop the group: the entry has no volume."""
     require_volume_name(op.name)
     new, key = Place(op.group, op.moves, ctx.wall_ns if op.how == How.RESERVE else op.created_ns), keys.place(op.name)
     if op.group or op.how != How.COPY:

@@ -27,7 +27,7 @@ FLOOR_MAX: Final = 1 << ORIGIN_SHIFT - 1
 
 
 def skip(txn: WriteTxn, ctx: Context, op: SkipNumbers) -> Result:
-    """A fork also closes all sessions: their mounts may have used more of their allocated numbers than this state knows."""
+    """Skip numbers that may be in use. A fork also closes all sessions, whose mounts may have used more than is recorded."""
     if not op.is_fork:
         # A Raft group has only a part of the numbers. A restart must skip as many of its own as a single group would.
         _add(txn, keys.NEXT_SLICE, op.distance + (RESTART * numbers.GROUPS_MAX if catalog.exists(txn) else 0))

@@ -24,7 +24,7 @@ INSTALL_NEWER: Final = "a newer release has probably written it; install that re
 
 
 def of_state(txn: ReadTxn) -> int:
-    """Raises CorruptState."""
+    """The state's format version. Raises CorruptState."""
     value = txn.get(keys.FORMAT)
     return OLDEST if value is None else codec.decode_counter(value)
 
@@ -37,7 +37,8 @@ def require_known(number: int) -> None:
 
 
 def raise_to(txn: WriteTxn, _: object, op: RaiseFormat) -> Result:
-    """EINVAL for a lower format. The outcome must not depend on NEWEST: log_format.py stops a node that lacks the format."""
+    """Raise the state's format; EINVAL for a lower one. The outcome must not depend on NEWEST: log_format.py stops a node that
+    lacks the format."""
     if op.format < of_state(txn):
         raise FsError(errno.EINVAL, f"the state has format {of_state(txn)}, and cannot go back to {op.format}")
     txn.put(keys.FORMAT, codec.encode_counter(op.format))

@@ -74,10 +74,10 @@ class MirrorStoreRecord(NamedTuple):
 
 
 class Mirror(NamedTuple):
-    """`index`, `digest` and `now_ns` are those of the last applied record. `cluster` is the source's id, `source` the addresses
-    of its nodes. `halted` is the reason why nothing more is applied; empty = not halted. `through` has the addresses of the
-    mirror that supplies the records; empty = the source itself. `volumes` lists the mirrored volumes; empty = all. `site`
-    is as in positions.Holdings."""
+    """A mirror's record of its source. `index`, `digest` and `now_ns` are those of the last applied record. `cluster` is the
+    source's id, `source` the addresses of its nodes. `halted` is the reason why nothing more is applied; empty = not halted.
+    `through` has the addresses of the mirror that supplies the records; empty = the source itself. `volumes` lists the mirrored
+    volumes; empty = all. `site` is as in positions.Holdings."""
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is not needed here
     digest: bytes
@@ -106,7 +106,7 @@ def _text(
 
 @lru_cache(4)
 def _fields(text: bytes) -> tuple[str, str, str, MirrorStoreRecord | None, str, tuple[int, ...], str]:
-    """Raises ValueError, TypeError, KeyError."""
+    """Parse the JSON part of a mirror record. Raises ValueError, TypeError or KeyError."""
     found = json.loads(text)
     store = found.get("store")
     kept = None if store is None else MirrorStoreRecord._make([*store[:-2], *map(tuple, store[-2:])])
@@ -115,7 +115,7 @@ def _fields(text: bytes) -> tuple[str, str, str, MirrorStoreRecord | None, str, 
 
 
 def decode(value: bytes) -> Mirror:
-    """Raises CorruptState."""
+    """Decode a mirror record. Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
         raise CorruptState("the record of the mirrored source has an unknown format")
     _, index, digest, now_ns = _FIXED.unpack_from(value)
@@ -162,7 +162,7 @@ def owner_of(txn: ReadTxn, volume: int, own: str) -> str:
 
 
 def owning_cluster(txn: ReadTxn, own: str) -> str:
-    """The same for a volume that has never moved."""
+    """The cluster id under which the objects of a volume that has never moved are owned."""
     at = find(txn)
     return own if at is None else at.cluster
 
@@ -325,7 +325,7 @@ def backups_belong_in(txn: ReadTxn) -> str:
 
 
 def _place_of_backups(txn: ReadTxn, unless_in: str = "") -> str:
-    """Their archive and store. Empty if there are none, or their settings are damaged."""
+    """The archive and store of the backups. Empty if there are none, they are in `unless_in`, or the settings are damaged."""
     if not backups.archive_id(txn) or (found := backups.settings(txn)) is None or found.store == unless_in:
         return ""
     return f"{found.archive} {found.store}"

@@ -63,7 +63,7 @@ def changes(txn: ReadTxn, volume: Volume, key: bytes, shift_ns: int) -> list[Cha
 
 
 def _later(time_ns: int, shift_ns: int) -> int:
-    """A damaged or loaded time may be at the end of its range."""
+    """Shift a time, and clamp the result: a damaged or loaded time may be at the end of its range."""
     return max(-_TIME_MAX, min(time_ns + shift_ns, _TIME_MAX))
 
 

@@ -23,7 +23,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 class Phase(enum.IntEnum):
-    """From PAUSED on, no operation on the volume takes effect in this group, except the steps of the move."""
+    """How far a move is. From PAUSED on, no operation on the volume takes effect in this group, except the move's steps."""
 
     HERE = 0
     COPYING = 1
@@ -37,7 +37,7 @@ class Phase(enum.IntEnum):
 
     @property
     def word(self) -> str:
-        """As in MoveStatus.phase."""
+        """The phase's name in MoveStatus.phase."""
         return self.name.lower()
 
 
@@ -50,12 +50,12 @@ class Ticket(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """`group`: the other side of the last move. `batches`: how many the target has. `aborted`: the groups that may still have
-    keys of an aborted move, each with the ticket that discards them; `why`: the reason of the last abort. `owner`: the cluster
-    id under which the volume owns its objects, as long as it is in the Raft cluster `owner_in`. `since`: the log index at
-    which it arrived here. `arrived_ns`: the steady time at which it arrived or its load ended; unlike an index, that still
-    holds after a restore or a promotion. `dropped`: in hex, the last key whose note the target has dropped, while it drops them
-    all."""
+    """The record of a volume's moves. `group`: the other side of the last move. `batches`: how many the target has. `aborted`:
+    the groups that may still have keys of an aborted move, each with the ticket that discards them; `why`: the reason of the
+    last abort. `owner`: the cluster id under which the volume owns its objects, as long as it is in the Raft cluster
+    `owner_in`. `since`: the log index at which it arrived here. `arrived_ns`: the steady time at which it arrived or its load
+    ended; unlike an index, that still holds after a restore or a promotion. `dropped`: in hex, the last key whose note the
+    target has dropped, while it drops them all."""
 
     phase: Phase = Phase.HERE
     moves: int = 0
@@ -76,18 +76,18 @@ class Move:
 
     @property
     def was_attempted(self) -> bool:
-        """False if the record only says when the volume was loaded, or if there is none."""
+        """Whether the record describes a move, and not just the time at which the volume was loaded."""
         return replace(self, arrived_ns=0) != NEVER_MOVED
 
     def owner_id(self, cluster: str) -> str:
         return self.owner if self.owner and self.owner_in == cluster else cluster
 
     def next_attempt(self, wall_ns: int) -> int:
-        """With the time of day, a source that was restored from a backup does not repeat a number."""
+        """The next attempt's number. It is at least the time of day, so a restored source does not repeat a number."""
         return max(self.attempt + 1, wall_ns)
 
     def after_abort(self, why: str, wall_ns: int) -> Move:
-        """The abort takes a ticket of its own, so the target refuses all messages of the attempt that arrive later."""
+        """The record after an abort, which takes its own ticket so that the target refuses the attempt's late messages."""
         after = replace(self, phase=Phase.HERE, attempt=self.next_attempt(wall_ns), why=why)
         return replace(after, aborted=(*self.aborted, (self.group, *after.ticket)))
 
@@ -120,7 +120,7 @@ def encode(move: Move) -> bytes:
 
 
 def decode(value: bytes) -> Move:
-    """Raises CorruptState."""
+    """Decode the record of a volume's move. Raises CorruptState."""
     try:
         if value[:1] != codec.MARK:
             raise ValueError("unknown format")
@@ -137,7 +137,7 @@ def decode(value: bytes) -> Move:
 
 
 def find(txn: ReadTxn, volume: int) -> Move:
-    """Raises CorruptState."""
+    """The record of a volume's move, or NEVER_MOVED. Raises CorruptState."""
     value = txn.get(keys.move(volume))
     return NEVER_MOVED if value is None else decode(value)
 

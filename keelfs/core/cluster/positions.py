@@ -53,13 +53,13 @@ NOTHING: Final = Holdings()
 
 
 def holdings_in(told: Any) -> Holdings:
-    """Those in an operation or message with the same fields."""
+    """The holdings in an operation or message with the same fields."""
     return Holdings(told.site, told.announced, told.in_part, told.own_store, tuple(told.covers), tuple(told.incomplete))
 
 
 class MirrorPosition(NamedTuple):
-    """`cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The mirror has everything
-    up to `index`, which was written at `now_ns`. This was recorded at `reported_ns`."""
+    """A mirror's progress. `cluster` is the mirror's id, `source` the admin addresses of its nodes, separated by commas. The
+    mirror has everything up to `index`, which was written at `now_ns`. This was recorded at `reported_ns`."""
 
     cluster: str
     source: str
@@ -76,7 +76,7 @@ def encode(position: MirrorPosition) -> bytes:
 
 
 def decode(key: bytes, value: bytes) -> MirrorPosition:
-    """Raises CorruptState."""
+    """Decode a mirror's position. Raises CorruptState."""
     if len(value) < _FIXED.size or value[0] != VERSION:
         raise CorruptState("the position of a mirror has an unknown format")
     _, index, now_ns, reported_ns = _FIXED.unpack_from(value)
@@ -89,7 +89,7 @@ def decode(key: bytes, value: bytes) -> MirrorPosition:
 
 @lru_cache(MIRRORS_MAX)  # each report reads all positions
 def _holdings(text: str) -> Holdings:
-    """Raises ValueError, TypeError."""
+    """Parse a mirror's holdings from JSON. Raises ValueError or TypeError."""
     site, announced, in_part, own_store, covers, incomplete = json.loads(text)
     names, numbers = tuple(map(str, covers)), tuple(map(int, incomplete))
     return Holdings(str(site), bool(announced), bool(in_part), bool(own_store), names, numbers)

@@ -38,9 +38,9 @@ VERSIONS_APART: Final = 1 << 30
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """`cluster` and `source` are the other cluster's id and the admin addresses of its nodes. `index` and `digest` are those of
-    the replaced cluster's last record that its successor has; 0: all before the fence. `at` is the entry of this cluster that
-    records the handover."""
+    """One cluster's replacement by another. `cluster` and `source` are the other cluster's id and the admin addresses of its
+    nodes. `index` and `digest` are those of the replaced cluster's last record that its successor has; 0: all before the fence.
+    `at` is the entry of this cluster that records the handover."""
 
     epoch: int
     cluster: str
@@ -60,7 +60,7 @@ def encode(turn: Handover) -> bytes:
 
 
 def decode(value: bytes) -> Handover:
-    """Raises CorruptState."""
+    """Decode the record of a handover. Raises CorruptState."""
     if value[:1] != VERSION:
         raise CorruptState("the record of the data's owner has an unknown format")
     try:

@@ -39,7 +39,7 @@ def _block_bytes(volume: bytes) -> object:
 
 
 def decode(value: bytes) -> bytes:
-    """Raises CorruptState."""
+    """Decode the block digests of a slice. Raises CorruptState."""
     if len(value) % DIGEST_BYTES != 1 or value[:1] != _VERSION:
         raise CorruptState(f"{len(value)} bytes are not the digests of a slice")
     return value[1:]
@@ -66,7 +66,7 @@ def around(txn: ReadTxn, ino: int, chunk: int, wanted: int) -> dict[int, bytes]:
 
 
 def _slices_near(txn: ReadTxn, ino: int, chunk: int) -> Iterator[int]:
-    """Those of the chunk itself come first. A fragmented chunk ends the search, which bounds its cost."""
+    """Yield the slices of a chunk, then of its neighbors. A fragmented chunk ends the search, which bounds its cost."""
     left = _ANSWER_SLICES_MAX * extents.RECORD_BYTES
     for other in range(_CHUNKS):
         if left > 0 and (value := txn.get(keys.chunk(ino, chunk ^ other))) is not None:

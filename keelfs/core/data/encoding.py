@@ -47,7 +47,7 @@ def check_compression(value: object) -> object:
 
 
 def check_encryption(value: Any, *, may_be_open: bool = False) -> Any:
-    """`may_be_open`: first slices may be null. Raises FsError."""
+    """Validate and return an encryption setting. With `may_be_open`, first slices may be null. Raises FsError."""
     if not (
         _has(value, serial=int, key_id=str, data_keys=list)
         and _ID.fullmatch(value["key_id"])

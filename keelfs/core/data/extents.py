@@ -257,7 +257,7 @@ def work(value: bytes) -> int:
 
 
 def require_capacity(index: int, old: bytes, new: bytes) -> None:
-    """EFBIG if a chunk grows beyond its limits. A chunk that was loaded from a dump may be beyond them already."""
+    """Raise EFBIG if a chunk grows beyond its limits. A chunk loaded from a dump may be beyond them already."""
     count = len(new) // RECORD_BYTES
     if count > EXTENTS_MAX and len(new) > len(old):
         raise FsError(errno.EFBIG, f"chunk {index} would have more than {EXTENTS_MAX} extents; compact the file")
@@ -300,13 +300,13 @@ def allocated(index: int, value: bytes) -> int:
 
 
 def of_small_file(length: int, slice_id: int, off: int, size: int, inline: bool) -> tuple[bytes, int]:
-    """`encode` and `allocated` for a chunk 0 that has one extent of data, at its start. For speed."""
+    """Compute `encode` and `allocated` quickly for a chunk 0 that has one extent of data, at its start."""
     value = EMPTY + _RECORD.pack(0, length, slice_id, off, size | _INLINE if inline else size)
     return value, max(length, EXTENT_CHARGE + (size if inline else 0) // _INLINE_PART - _ALLOWANCE)
 
 
 def growth(index: int, old: bytes, new: bytes) -> int:
-    """By how much `allocated` changes."""
+    """The change in `allocated` from the old record to the new one."""
     return allocated(index, new) - allocated(index, old)
 
 

@@ -103,7 +103,7 @@ def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
 
 
 def many_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
-    """If more chunks are allocated beyond the end of a file than one operation may remove: as many as it may."""
+    """As many runs beyond the end of a file as one operation may remove; empty if it can remove them all."""
     taken: list[ChunkRun] = []
     total = 0
     for one in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):
@@ -264,7 +264,7 @@ def _clip(index: int, offset: int, end: int) -> tuple[int, int]:
 
 
 def _change(before: ChunkSpan, after: Spliced, slices: Sequence[Held] = ()) -> ChunkChange:
-    """`slices`: those that the new contents refer to."""
+    """Build the change of a span of chunks, and check their limits. The new contents refer to `slices`."""
     old = before.value
     extents.require_capacity(before.last, old, after.value)
     allocated = extents.growth(before.last, old, after.value) * (before.last - before.first + 1)

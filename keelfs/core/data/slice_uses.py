@@ -41,7 +41,7 @@ def page_of(number: int, first: int, last: int) -> int:
 
 
 def session_of(page: bytes) -> int:
-    """Raises CorruptState if the value is not a page."""
+    """The session that a page belongs to. Raises CorruptState if the value is not a page."""
     if len(page) < _HEAD.size or (len(page) - _HEAD.size) % _PACK.size or page[0] != codec.VERSION:
         raise CorruptState(f"{len(page)} bytes are not a page of used slice numbers")
     return int.from_bytes(page[1:9], "big")
@@ -81,7 +81,7 @@ def merged(uses: Iterable[SliceUse]) -> list[SliceUse]:
 
 
 def close_packs(txn: WriteTxn, deleted: set[int]) -> None:
-    """These slices leave the delete queue, which has prevented joins until now."""
+    """Forbid further joins of these slices. They are leaving the delete queue, which has prevented joins until now."""
     key = page = b""
     for number in sorted(deleted):
         if keys.slice_uses(number) > key:

@@ -132,7 +132,7 @@ def put_run(txn: WriteTxn, inode: Inode, new: ChunkRun) -> None:
 
 
 def _split_run(txn: WriteTxn, ino: int, first: int, last: int) -> None:
-    """If these chunks are in a run, split it into one run before them and one after them."""
+    """Split the run that contains these chunks, if any, into one run before them and one after them."""
     value = txn.get(keys.chunk(ino, last))
     if value is not None and not extents.run_before(value):
         return

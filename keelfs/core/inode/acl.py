@@ -90,7 +90,7 @@ def encode(acl: Acl) -> bytes:
 
 
 def require_valid(acl: Acl) -> None:
-    """EINVAL unless the entries are in order, each required entry occurs once, and an ACL with named entries has a mask."""
+    """Raise EINVAL unless the entries are in order, each required one occurs once, and named entries come with a mask."""
     before = 0
     for one in acl:
         if before not in _AFTER.get(one.tag, ()):

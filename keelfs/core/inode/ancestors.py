@@ -44,7 +44,7 @@ def climb(starts: Iterable[int], parent_of: Callable[[int], int], reach: int = R
 
 
 def sums(amounts: dict[int, T], add: Callable[[T, T], T], parent_of: Callable[[int], int], reach: int = REACH) -> dict[int, T]:
-    """For each directory that `climb` visits from those in `amounts`, the sum of the amounts at and below it."""
+    """The sum of the amounts at and below each directory that `climb` visits from those in `amounts`."""
     pending, found = dict(amounts), {}
     # A chain ends below a directory of an earlier one, so the reverse order visits each directory after all below it.
     for start, chain in reversed([*climb(amounts, parent_of, reach)]):

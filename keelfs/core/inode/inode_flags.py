@@ -40,27 +40,27 @@ def inherited(flags: int, mode: int) -> int:
 
 
 def require_mutable(inode: Inode) -> None:
-    """EPERM if the inode is immutable. Protects a file's contents and a directory's entries."""
+    """Raise EPERM if the inode is immutable. Protects a file's contents and a directory's entries."""
     if inode.flags & IMMUTABLE:
         raise FsError(errno.EPERM, f"inode {inode.ino} is immutable")
 
 
 def require_free(inode: Inode) -> None:
-    """EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times, extended
-    attributes and names."""
+    """Raise EPERM if the inode is immutable or append-only. Protects against truncation and changes of mode, owner, times,
+    extended attributes and names."""
     if inode.flags & (PRIVILEGED | TRASH):
         why = "immutable" if inode.flags & IMMUTABLE else "append-only" if inode.flags & APPEND else "the trash's own"
         raise FsError(errno.EPERM, f"inode {inode.ino} is {why}")
 
 
 def require_no_junction(inode: Inode) -> None:
-    """EBUSY for a junction, as for a mount point."""
+    """Raise EBUSY for a junction, as for a mount point."""
     if inode.flags & JUNCTION:
         raise FsError(errno.EBUSY, f"directory {inode.ino} is a junction; detach its volume with `keelfs volume detach`")
 
 
 def require_open(directory: Inode) -> None:
-    """EPERM if the directory accepts no new names: it is immutable, or one of the trash's own."""
+    """Raise EPERM if the directory accepts no new names: it is immutable, or one of the trash's own."""
     require_mutable(directory)
     if directory.flags & TRASH:
         raise FsError(errno.EPERM, f"directory {directory.ino} is the trash's own")

@@ -49,7 +49,7 @@ def target(txn: ReadTxn, ino: int) -> str:
 
 
 def decode_target(value: bytes) -> str:
-    """Empty unless the value is a volume's name."""
+    """The volume name in a junction's value; empty if it is not a valid name."""
     try:
         require_volume_name(value.decode("latin-1"))
     except FsError:
@@ -64,7 +64,7 @@ def of_volume(txn: ReadTxn, volume: int, after: str = "") -> Iterator[tuple[str,
 
 
 def require_unlisted(txn: ReadTxn, volume: int, name: str) -> None:
-    """EINVAL for an invalid name, EEXIST if the volume has a junction to that one."""
+    """Raise EINVAL for an invalid name, EEXIST if the volume has a junction to that one."""
     require_volume_name(name)
     if txn.get(keys.junction(volume, name)) is not None:
         raise FsError(errno.EEXIST, f"volume {name!r} is attached elsewhere in this volume; detach it there first")

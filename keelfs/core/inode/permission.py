@@ -54,19 +54,19 @@ def allowed(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> bool:
 
 
 def require(txn: ReadTxn, inode: Inode, mask: int, cred: Cred) -> None:
-    """EACCES unless mode and ACL grant all of `mask`."""
+    """Raise EACCES unless mode and ACL grant all of `mask`."""
     if cred.enforce and not allowed(txn, inode, mask, cred):
         raise FsError(errno.EACCES, f"inode {inode.ino}: mode {inode.mode & 0o7777:o} refuses uid {cred.uid} access {mask}")
 
 
 def require_as_checked(inode: Inode, checked: OwnerCheck) -> None:
-    """EPERM unless the inode still has the owner and the group with which the mount has checked the change."""
+    """Raise EPERM unless the inode still has the owner and the group with which the mount has checked the change."""
     if checked.uid not in (None, inode.uid) or checked.gid not in (None, inode.gid):
         raise FsError(errno.EPERM, f"another mount has changed the owner or the group of inode {inode.ino}")
 
 
 def require_owner(inode: Inode, cred: Cred) -> None:
-    """EPERM unless the caller is the owner or root."""
+    """Raise EPERM unless the caller is the owner or root."""
     if cred.enforce and not is_owner(inode, cred):
         raise FsError(errno.EPERM, f"inode {inode.ino} belongs to uid {inode.uid}, not {cred.uid}")
 

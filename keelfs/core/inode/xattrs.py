@@ -47,7 +47,7 @@ def require_name(name: bytes) -> bytes:
 
 
 def require_change(txn: ReadTxn, inode: Inode, space: bytes, cred: Cred) -> None:
-    """EPERM or EACCES if `cred` may not set or remove attributes of this namespace, or if the inode's flags forbid it."""
+    """Raise EPERM or EACCES if `cred` may not change attributes of this namespace, or if the inode's flags forbid it."""
     if inode.flags:
         require_free(inode)
     if space == USER:
@@ -89,7 +89,7 @@ def changed(inode: Inode, name: bytes, before: bytes | None, after: bytes | None
 
 
 def require_capacity(txn: ReadTxn, before: Inode, after: Inode) -> None:
-    """ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
+    """Raise ENOSPC if the attributes grow beyond the limits of one inode. A loaded inode may be beyond them already."""
     if after.attribute_bytes > max(XATTRS_BYTES_MAX, before.attribute_bytes):
         raise FsError(errno.ENOSPC, f"the attributes of an inode have at most {XATTRS_BYTES_MAX} bytes")
     if after.xattr_bytes > XATTR_LIST_MAX:

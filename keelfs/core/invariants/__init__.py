@@ -110,6 +110,6 @@ def check(txn: ReadTxn) -> list[Violation]:
 
 
 def violations(state: State) -> Iterator[Violation]:
-    """The same, as they are found."""
+    """Yield the state's violations as they are found."""
     for group in GROUPS:
         yield from group(state)

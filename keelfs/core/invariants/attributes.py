@@ -80,7 +80,7 @@ class _Names:
             yield Violation(18, f"inode {inode.ino} knows of {known}; {names} and {size} are there", ino=inode.ino)
 
     def strays(self, before: int | None) -> Iterator[Violation]:
-        """Attributes without an inode."""
+        """Report the attributes that have no inode, up to the inode number `before`."""
         while self._next is not None and (before is None or keys.number_at(self._next[0]) < before):
             key = self._next[0]
             yield Violation(

@@ -72,7 +72,7 @@ def _chunks(state: State, held: Sorted, part: InodeRange) -> Iterator[Violation]
 
 
 def _only_slice(value: bytes, end_max: int) -> int:
-    """A shortcut for most chunks: the record, without its inode, of one valid extent that has bytes. 0 for any other chunk."""
+    """The record, without its inode, of a chunk that has one valid extent with bytes, as most have; 0 for any other."""
     if len(value) != _ONE_EXTENT.size:
         return 0
     pos, length, number, off, kind = _ONE_EXTENT.unpack(value)
@@ -109,7 +109,7 @@ def _hold(add: Callable[[int], None], ino: int, index: int, chunk: list[Extent])
 
 
 def _uses(records: Iterator[int]) -> Iterator[tuple[int, int, bool]]:
-    """For each slice: its first record, how many chunks own it, and whether all give it the same size and kind."""
+    """Yield each slice's first record, how many chunks own it, and whether all give it the same size and kind."""
     first = next(records, None)
     if first is None:
         return

@@ -27,7 +27,7 @@ _COPIED: Final = ("mode", "uid", "gid", "nlink", "size", "volume", "parent", "al
 
 
 class InodeTable:
-    """Call `write` for all rows, then `finish`. The columns are in the workspace."""
+    """All inodes of a state, in columns in the workspace. Call `write` for all rows, then `finish`."""
 
     def __init__(self, workspace: Workspace, rows: int) -> None:
         self.number, self.size, self.parent, self.allocated, self.next_cookie = (workspace.column("Q", rows) for _ in range(5))
@@ -85,7 +85,7 @@ class InodeTable:
         return bisect_left(self.number, ino)
 
     def type(self, row: int) -> int:
-        """st_mode >> 12."""
+        """The inode's file type: st_mode >> 12."""
         return self.mode[row] >> 12
 
     def is_living_directory(self, row: int) -> bool:

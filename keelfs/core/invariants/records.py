@@ -29,7 +29,7 @@ _U64: Final = 8
 
 
 class RecordKind(NamedTuple):
-    """`shortest` and `longest`: bytes of the key without its prefix. `read` raises CorruptState."""
+    """The form of one kind of key: its `shortest` and `longest` length without the prefix. `read` raises CorruptState."""
 
     shortest: int
     longest: int
@@ -95,7 +95,7 @@ def _version(key: bytes, value: bytes) -> object:
 
 
 def _plain(longest: int) -> Callable[[bytes, bytes], object]:
-    """The user's own bytes."""
+    """A reader for values that are the user's own bytes, which checks only their length."""
 
     def read(_key: bytes, value: bytes) -> object:
         if len(value) > longest:

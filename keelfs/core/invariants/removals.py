@@ -17,7 +17,7 @@ from keelfs.core.space.budgets import Budget, Stage
 
 
 class Differences(NamedTuple):
-    """`values`: what wrong keys must hold, None for nothing. `flagged`: inodes with the flag TRASHED and no sound record."""
+    """What a recount found. `values`: what wrong keys must hold, or None. `flagged`: TRASHED inodes without a sound record."""
 
     values: dict[bytes, bytes | None]
     flagged: set[int]

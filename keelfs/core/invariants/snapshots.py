@@ -52,7 +52,7 @@ class SnapshotRecount:
         self._read_changes()
 
     def _is_deleted(self, one: Snapshot) -> bool:
-        """A damaged or lost mark must not bring back a snapshot that is partly removed."""
+        """Whether a snapshot is marked as deleted, or in no index: a lost mark must not bring back a partly removed one."""
         ages = [keys.snapshot_age(one.volume, *index, one.number) for index in catalog.indexes(one)]
         return catalog.is_deleted(self._state.txn, one) or all(self._state.txn.get(key) is None for key in ages)
 

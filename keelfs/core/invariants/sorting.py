@@ -15,7 +15,7 @@ from keelfs.core.invariants.workspace import Workspace
 
 
 class Sorted:
-    """Add all records, then read them as often as needed. `width`: bytes of the largest number."""
+    """Numbers in sorted order: add all, then read them as often as needed. `width`: bytes of the largest."""
 
     def __init__(self, workspace: Workspace, width: int) -> None:
         self._width = width

@@ -33,7 +33,7 @@ _BATCH: Final = 1024
 
 
 class Violation(NamedTuple):
-    """`number` is the invariant's in docs/internals/invariants.md. `ino` or `volume` identify what it concerns, if known."""
+    """A broken invariant, by its `number` in docs/internals/invariants.md. `ino` or `volume`: what it concerns, if known."""
 
     number: int
     text: str
@@ -52,7 +52,7 @@ class InodeRange(NamedTuple):
 
 
 def ranges(splits: Iterable[int]) -> list[range]:
-    """ALL, cut before each of these numbers."""
+    """Split ALL into ranges, before each of these numbers."""
     return list(starmap(range, pairwise(sorted({ALL.start, *splits, ALL.stop}))))
 
 
@@ -117,7 +117,7 @@ class State:
         return starmap(Violation, self.workspace.map(title, lambda part: (one[:] for one in rule(part)), parts))
 
     def run(self, title: str, work: Callable[[_P], object], parts: Sequence[_P]) -> None:
-        """The same for work without a result."""
+        """Run `work` on each part, and discard its results."""
         list(self.workspace.map(title, lambda part: [work(part)], parts))
 
     def get(self, key: bytes) -> bytes | None:
@@ -135,7 +135,7 @@ class State:
         yield from self.saved_chunks()
 
     def saved_chunks(self, numbers: range = ALL) -> Iterator[tuple[bytes, bytes]]:
-        """Each with the key that it had while it was live."""
+        """Yield the chunks that snapshots keep, each with the key that it had while it was live."""
         for key, value in self.pairs(keys.VERSION, numbers):
             if chunk := history.chunk_of(key, value):
                 yield keys.of_version(key)[0], chunk
@@ -157,7 +157,7 @@ class State:
                 self.count[key], self._splits[key] = found
 
     def _decode(self, prefixes: list[bytes]) -> Iterator[tuple[bytes, str | tuple[int, list[int]]]]:
-        """Each damaged key with the reason. Each prefix with the count of its sound keys, and the numbers that divide them."""
+        """Yield each damaged key with the reason, and each prefix with its count of sound keys and its split points."""
         step = self.workspace.part_keys
         for prefix in prefixes:
             count, splits = 0, []

@@ -25,7 +25,7 @@ class Runs(Protocol):
 
 
 class Workspace:
-    """`part_keys`: how many keys or records are worked on at a time."""
+    """Where a check keeps its data and does its work. `part_keys`: how many keys or records it takes at a time."""
 
     def __init__(self, part_keys: int = 1 << 18) -> None:
         self.part_keys = part_keys

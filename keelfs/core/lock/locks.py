@@ -78,7 +78,7 @@ class Waiter(NamedTuple):
 
 
 class LockSet(NamedTuple):
-    """`held` is sorted by range, `waiters` by arrival."""
+    """A set of locks: those `held`, sorted by range, and the `waiters`, by arrival."""
 
     held: tuple[Lock, ...] = ()
     waiters: tuple[Waiter, ...] = ()
@@ -182,7 +182,7 @@ def _set_own(own: list[Lock], wanted: Lock) -> bool:
 
 
 def _replaced(held: tuple[Lock, ...], wanted: Lock) -> tuple[Lock, ...]:
-    """`held` after the owner of `wanted` sets that type, or releases its locks, in that range."""
+    """The locks after the owner of `wanted` sets that type, or releases its locks, in that range."""
     first, last = wanted.first, wanted.last
     kept: list[Lock] = []
     for lock in held:

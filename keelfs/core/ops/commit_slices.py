@@ -157,7 +157,7 @@ def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], 
 
 
 def require_inline_limits(txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool) -> None:
-    """EINVAL for inline slices that are too large or too far into the file."""
+    """Raise EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
     if spills:
         if not each and not encoding.accepts_spills(txn, volume):

@@ -22,7 +22,7 @@ _VOLUMES_MAX: Final = 2**32 - 1
 
 
 def apply(txn: WriteTxn, ctx: Context, op: CreateVolume, inodes: int = 1) -> Result:
-    """`inodes`: so many numbers in a row are free, from that of the root on."""
+    """Create a volume and its root. `inodes` consecutive inode numbers are left free, starting with the root's."""
     require_volume_name(op.name)
     settings = parse_settings(op.settings_json)
     if txn.get(keys.volume_name(op.name)) is not None or not catalog.may_create(txn, op.name):

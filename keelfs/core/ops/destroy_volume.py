@@ -63,7 +63,7 @@ def _fence(txn: WriteTxn, ctx: Context, volume: Volume) -> None:
 
 
 def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
-    """One step of closing the volume's sessions. True: none is left."""
+    """Do one step of closing the volume's sessions. Returns whether none is left."""
     own = (key for key, value in txn.scan(keys.SESSION_ACKED) if codec.decode_acked(value).volume == volume.id)
     work = 0
     for key in list(islice(own, STEP_WORK // _SESSION_WORK)):
@@ -74,7 +74,7 @@ def _close_sessions(txn: WriteTxn, volume: Volume) -> bool:
 
 
 def _remove_snapshots(txn: WriteTxn, ctx: Context, op: DestroyVolume) -> Result:
-    """One step. All are deleted before the first is removed, so that none passes its versions on. Holds do not count."""
+    """Do one step of removing snapshots, even held ones. Delete all before removing any, so none passes its versions on."""
     if schedules := list(islice(txn.scan(keys.schedules(op.volume)), op.limit)):
         for key, _ in schedules:
             txn.delete(key)

@@ -30,7 +30,7 @@ INSERT_RANGE: Final = 32
 
 
 class _Form(NamedTuple):
-    """`plan` takes (txn, inode, offset, length). `size` takes (size, offset, length) and returns the new size, or refuses."""
+    """One mode of fallocate. `plan` takes (txn, inode, offset, length); `size` (size, offset, length), and may refuse."""
 
     plan: Callable[[ReadTxn, Inode, int, int], list[ChunkChange]]
     size: Callable[[int, int, int], int]

@@ -77,7 +77,7 @@ def _require_attempt(op: LeaveVolume, move: Move) -> None:
 
 
 def _pause(txn: WriteTxn, _ctx: Context, op: LeaveVolume, move: Move) -> Move:
-    """The catalog may have changed during the copy."""
+    """Pause the volume for its move. Check the catalog again, which may have changed during the copy."""
     _require_attempt(op, move)
     if catalog.is_outdated(txn, op.volume):
         raise FsError(errno.EBUSY, "the source has only an outdated copy; `keelfs volume list` shows the owner")

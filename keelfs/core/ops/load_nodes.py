@@ -173,7 +173,7 @@ class _Batch:
             self._removed[inode.ino] = (b"", 0)
 
     def check_owners(self, owners: tuple[LoadedOwner, ...]) -> None:
-        """EINVAL for invalid limits of users and groups."""
+        """Raise EINVAL for invalid limits of users and groups."""
         for kind, number, limits in owners:
             if kind not in OWNERS or number > DEFAULT_ID:
                 raise FsError(errno.EINVAL, f"there is no owner {number} of kind {kind}")

@@ -66,7 +66,7 @@ def requested(session: int, owner: int, kind: int, type_: int, first: int, last:
 
 
 def cancel_lock(txn: WriteTxn, ctx: Context, op: CancelLock) -> Result:
-    """The session stops waiting for a lock. Result: count = 1 if there is no such request, because it was already granted.
+    """Cancel a waiting lock request. Result: count = 1 if there is no such request, because it was already granted.
 
     In that case the client holds the lock and must keep or release it. It cannot be undone here, because the owner's previous
     locks in the range are no longer known.

@@ -66,7 +66,7 @@ def apply(txn: WriteTxn, ctx: Context, op: ReceiveVolume) -> Result:
 
 
 def raise_numbers(txn: WriteTxn, ctx: Context, op: RaiseNumbers) -> Result:
-    """Its entry belongs to no volume, because a mirror of some volumes needs it too."""
+    """Raise counters and version to the source's. The entry has no volume, because a mirror of some volumes needs it too."""
     if len(op.counters) != len(keys.FIRST_NUMBER) or max(op.counters) > _COUNTER_MAX or op.version > _VERSION_MAX:
         raise FsError(errno.EINVAL, "the counters or the version of the move's source are out of range")
     try:

@@ -55,7 +55,7 @@ def apply(txn: WriteTxn, ctx: Context, op: Repair) -> Result:
 
 
 def require_sane(op: Repair) -> None:
-    """EINVAL for changes that would themselves damage the state. Checked before the operation enters the log."""
+    """Raise EINVAL for changes that would themselves damage the state. Checked before the operation enters the log."""
     if not 0 < len(op.changes) + len(op.corrections) <= CHANGES_MAX:
         raise FsError(errno.EINVAL, f"a repair has 1 to {CHANGES_MAX} changes")
     touched = [*[one.key for one in op.changes], *[one.key for one in op.corrections]]

@@ -26,8 +26,8 @@ TEXT_MAX: Final = 1024
 
 
 def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
-    """Result: first (the session's number), inode (its root). ENOENT for a volume that does not exist, is being destroyed or is
-    still being loaded, and for a root outside the volume. ENOTDIR for a root that is not a directory."""
+    """Open or wake a session. Result: first (its number), inode (its root). ENOENT for a volume that is missing, being
+    destroyed or being loaded, and for a root outside it. ENOTDIR for a root that is not a directory."""
     client = op.client.encode("utf-8", "replace").decode()
     if len(op.secret) > TEXT_MAX or len(client) > TEXT_MAX:
         raise FsError(errno.EINVAL, f"secret and client have at most {TEXT_MAX} characters")
@@ -61,11 +61,11 @@ def _wake(txn: WriteTxn, number: int) -> Result:
 
 
 def close_session(txn: WriteTxn, _ctx: Context, op: CloseSession) -> Result:
-    """Nothing that the session sends later is applied. Result: count (0 or 1), granted: the waiting requests that got its
-    locks. Closing a session that is not open is no error: an expiry and a detach can cross.
+    """Close a session, so that nothing it sends later is applied. Result: count (0 or 1), granted: the waiting requests that
+    got its locks. Closing a session that is not open is no error: an expiry and a detach can cross.
 
-    A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with `keep`.
-    If the first step had no `keep`, the later steps delete the session all the same."""
+    A session with very many locks or results is CLOSING afterwards, and the leader repeats the operation, always with
+    `keep`. If the first step had no `keep`, the later steps delete the session all the same."""
     if txn.get(keys.session(op.session)) is None:
         return Result()
     return Result(count=1, granted=close(txn, op.session, keep=op.keep)[0])

@@ -41,7 +41,7 @@ def apply(txn: WriteTxn, ctx: Context, op: SetQuota) -> Result:
 
 
 def require_sound(limits: Limits) -> None:
-    """EINVAL for invalid limits."""
+    """Raise EINVAL for invalid limits."""
     if min(limits) < 0 or max(limits) > LIMIT_MAX or limits.grace_s > GRACE_MAX_S:
         raise FsError(errno.EINVAL, f"a limit is from 0 to {LIMIT_MAX}, a time of grace to {GRACE_MAX_S} seconds")
     for soft, hard in ((limits.soft_bytes, limits.bytes), (limits.soft_inodes, limits.inodes)):

@@ -197,7 +197,7 @@ def _changed(ctx: Context, inode: Inode, op: SetAttr, valid: int, cut: Cut | Non
 
 
 def _step(txn: ReadTxn, inode: Inode, wanted: int) -> tuple[int, Cut, bool]:
-    """One step of a truncation: the size after it, what it cuts, and whether another one must follow."""
+    """Plan one step of a truncation. Returns the size after it, what it cuts, and whether another must follow."""
     if wanted > inode.size or not inode.allocated:
         return wanted, Cut([], [], 0), False
     if beyond := many_beyond_end(txn, inode):

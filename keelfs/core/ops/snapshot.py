@@ -38,7 +38,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT beyond a limit of `_require_capacity`, or a quota."""
+    """Create a snapshot. ENOTDIR, EPERM, EEXIST; ENOENT if removed; EDQUOT beyond a quota or `_require_capacity`."""
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")
@@ -68,7 +68,7 @@ def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
 
 
 def delete(txn: WriteTxn, ctx: Context, op: DeleteSnapshot) -> Result:
-    """ENOENT, EPERM; EBUSY while it has a hold, or an open session has its root in it."""
+    """Delete a snapshot. ENOENT, EPERM; EBUSY while it has a hold, or an open session has its root in it."""
     one, inode = _find(txn, ctx, op)
     if one.holds:
         raise FsError(errno.EBUSY, f"the snapshot has the holds {', '.join(one.holds)}; release them first")
@@ -91,7 +91,7 @@ def hold(txn: WriteTxn, ctx: Context, op: HoldSnapshot) -> Result:
 
 
 def set_schedule(txn: WriteTxn, ctx: Context, op: ScheduleSnapshots) -> Result:
-    """The snapshots stay as they are. ENOENT, ENOTDIR, EPERM, EEXIST; EINVAL beyond schedule.KEPT_MAX."""
+    """Set a directory's schedule, and keep its snapshots. ENOENT, ENOTDIR, EPERM, EEXIST; EINVAL beyond schedule.KEPT_MAX."""
     keep, inode = schedule.Schedule(op.hourly, op.daily, op.weekly), None
     if ctx.session or any(keep):  # the service removes the schedule of a directory that is gone
         inode = load_for(txn, ctx, op.ino)
@@ -153,7 +153,7 @@ def _caller(txn: ReadTxn, ctx: Context) -> int:
 
 
 def _creator(txn: ReadTxn, ctx: Context, op: CreateSnapshot, inode: Inode) -> int:
-    """Against whose share a new snapshot counts."""
+    """The creator against whose share a new snapshot counts: the schedule's, or else the caller."""
     value = txn.get(keys.schedule(inode.volume, inode.ino)) if op.period in schedule.Schedule._fields else None
     return _caller(txn, ctx) if value is None else schedule.creator(value)
 

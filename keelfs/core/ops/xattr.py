@@ -15,8 +15,8 @@ from keelfs.core.txn import WriteTxn
 
 
 def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
-    """With XATTR_CREATE, EEXIST if the attribute exists; with XATTR_REPLACE, ENODATA if it does not. ENOSPC and EDQUOT if there
-    is no room for it."""
+    """Set an extended attribute. With XATTR_CREATE, EEXIST if it exists; with XATTR_REPLACE, ENODATA if it does not. ENOSPC or
+    EDQUOT if there is no room."""
     if op.flags & ~(XATTR_CREATE | XATTR_REPLACE):
         raise FsError(errno.EINVAL, f"setxattr flags {op.flags:#x}")
     space = xattrs.require_name(op.name)
@@ -44,7 +44,7 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
 
 
 def remove_xattr(txn: WriteTxn, ctx: Context, op: RemoveXattr) -> Result:
-    """ENODATA if there is no such attribute."""
+    """Remove an extended attribute. ENODATA if it does not exist."""
     space = xattrs.require_name(op.name)
     inode = load_for(txn, ctx, op.ino)
     if op.name in acl.NAMES:

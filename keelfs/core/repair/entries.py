@@ -102,8 +102,8 @@ def is_removed(state: State, row: int) -> bool:
 
 
 def _settle_volumes(planned: PlannedChanges, state: State) -> None:
-    """If an entry and its directory belong to different volumes, correct one of them: the directory if nothing else around it
-    is of its volume, otherwise the inode in it. Objects are named by their volume, so the choice matters."""
+    """Correct each entry whose directory belongs to another volume. Change the directory if nothing else around it is of its
+    volume, otherwise the inode in it. Objects are named by their volume, so the choice matters."""
     table = state.inodes
     pairs = [(table.find(keys.number_at(key)), table.find(codec.decode_dentry(value).ino)) for key, value in _foreign(state)]
     asked = {row for pair in pairs for row in pair}

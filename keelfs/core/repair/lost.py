@@ -104,7 +104,7 @@ def _named(state: State) -> dict[int, tuple[int, int]]:
 
 
 def _listed_volumes(state: State, asked: Set[int]) -> dict[int, int]:
-    """For inodes that have a listing key but no lookup key: the volume of the directory."""
+    """The volume of the listing directory, for each of these inodes that has a listing key but no lookup key."""
     found: dict[int, int] = {}
     for key, value in state.pairs(keys.LISTING) if asked else ():
         ino, above = codec.decode_listing(value)[0], state.inodes.find(keys.number_at(key))

@@ -46,10 +46,10 @@ LEFT_OUT: Final = {Scope.USER: TRASH, Scope.BACKUP: NODUMP, Scope.TASK: 0}
 
 
 class Snapshot(NamedTuple):
-    """`path`: of the directory from the volume's root, with a leading "/", when the snapshot was created; empty if unknown.
-    `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or empty. `holds`:
-    names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`: the
-    directories above it then, as deep as grants reach. `creator`: see `creator_of`."""
+    """A snapshot's record. `path`: of the directory from the volume's root, with a leading "/", when the snapshot was created;
+    empty if unknown. `created_ns`: the time of day, `steady_ns`: the steady time. `period`: of the schedule that created it, or
+    empty. `holds`: names, each of which prevents deletion. `payers`: the directories whose budgets pay for its space. `above`:
+    the directories above it then, as deep as grants reach. `creator`: see `creator_of`."""
 
     number: int
     volume: int
@@ -114,7 +114,7 @@ def slot_of(number: int) -> int:
 
 
 def first_number(version: int) -> int:
-    """Snapshots from this number on have the changes of that version."""
+    """The lowest number of a snapshot that has the changes of this version."""
     return version << SLOT_BITS
 
 
@@ -184,7 +184,7 @@ def in_slot(txn: ReadTxn, volume: int, slot: int) -> Snapshot | None:
 
 
 def by_number(txn: ReadTxn, volume: int, number: int) -> Snapshot | None:
-    """None if there is none, or it was deleted."""
+    """The snapshot with this number; None if there is none, or it was deleted."""
     one = in_slot(txn, volume, slot_of(number))
     return one if one is not None and one.number == number else None
 
@@ -203,7 +203,7 @@ def known(txn: ReadTxn, volume: int, number: int) -> Snapshot:
 
 
 def is_deleted(txn: ReadTxn, one: Snapshot) -> bool:
-    """A deleted snapshot keeps its record and its slot until removal.py has dealt with its versions."""
+    """Whether a snapshot is deleted. It keeps its record and its slot until removal.py has dealt with its versions."""
     return txn.get(keys.deleted_snapshot(one.volume, one.number)) is not None
 
 

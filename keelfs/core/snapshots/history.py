@@ -44,9 +44,9 @@ class Span(NamedTuple):
 
 
 class History(NamedTuple):
-    """`spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's next cookie in `newest`. An
-    entry's cookie is its position in listings, and a new entry gets a higher one than all before. So no snapshot has the
-    entries from the horizon on, and their coming and going needs no saved versions."""
+    """Which snapshots contain an inode. `spans`: the snapshots up to `newest` that contain the inode. `horizon`: a directory's
+    next cookie in `newest`. An entry's cookie is its position in listings, and a new entry gets a higher one than all before.
+    So no snapshot has the entries from the horizon on, and their coming and going needs no saved versions."""
 
     volume: int
     newest: int
@@ -141,7 +141,7 @@ def find_version(txn: ReadTxn, key: bytes, number: int) -> tuple[bytes, bytes] |
 
 
 def version_for(txn: ReadTxn, key: bytes, number: int) -> tuple[int, SavedVersion] | None:
-    """The same, decoded: the number under which the version is saved, and the version."""
+    """The decoded version of a key that a snapshot reads, with the number under which it is saved; None if there is none."""
     found = find_version(txn, key, number)
     return None if found is None else (keys.of_version(found[0])[1], decode_saved(found[1]))
 
@@ -194,6 +194,6 @@ def note_change(txn: WriteTxn, volume: int, key: bytes, number: int) -> None:
 
 
 def save(txn: WriteTxn, key: bytes, number: int, version: SavedVersion) -> None:
-    """The caller charges the snapshot, and gives the version its slices and ACLs."""
+    """Save a version of a key. The caller charges the snapshot, and gives the version its slices and ACLs."""
     txn.put(keys.version(key, number), encode_saved(version))
     note_change(txn, version.volume, key, number)

@@ -47,7 +47,7 @@ def root_of(snapshot: Snapshot) -> Ino:
 
 
 def is_live(ino: int) -> bool:
-    """False for `.snapshots` and everything below it."""
+    """Whether an inode is in the live tree, unlike `.snapshots` and everything below it."""
     return not ino >> INO_BITS
 
 
@@ -81,7 +81,7 @@ def entries_of(txn: ReadTxn, one: Snapshot, directory: Inode | None) -> Arrivals
 
 
 class WithSnapshots:
-    """Valid however `txn` changes between two calls. One thread at a time may use it."""
+    """The live state plus `.snapshots`. Valid however `txn` changes between two calls; for one thread at a time."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -235,7 +235,7 @@ class WithSnapshots:
 
 
 def _list_inode(txn: ReadTxn, volume: int, directory: int) -> Inode:
-    """Everybody who may enter the directory may list its snapshots. Each has the permissions of its moment."""
+    """Build the inode of a directory's `.snapshots`. Anyone who may enter the directory may list it."""
     head = catalog.head(txn, volume, directory)
     newest = head.newest[Scope.USER]
     times = [newest and catalog.known(txn, volume, newest).created_ns] * 4

@@ -62,7 +62,7 @@ def would_drop(txn: ReadTxn, volume: int, number: int, after: bytes, limit: int)
 
 
 def _older(txn: ReadTxn, found: History | None, number: int) -> list[int]:
-    """Of each span of an inode, the newest snapshot before `number`. The last one inherits its versions."""
+    """The newest snapshot before `number` in each span of an inode. The last of them inherits its versions."""
     if found is None:
         return []
     spans = [one._replace(last=min(one.last, number - 1)) for one in found.spans]

@@ -30,8 +30,8 @@ class _Directory(NamedTuple):
 
 
 class SnapshotView:
-    """Valid while the snapshot exists, however `txn` changes between two calls. A scan of a kind of key that snapshots keep
-    must name one inode."""
+    """The state as one snapshot has it. Valid while the snapshot exists, however `txn` changes between two calls. A scan of a
+    kind of key that snapshots keep must name one inode."""
 
     def __init__(self, txn: ReadTxn, snapshot: Snapshot) -> None:
         self._txn = txn
@@ -41,7 +41,7 @@ class SnapshotView:
         self._last: tuple[int, _Directory | None] = 0, None  # most calls in a row concern one directory
 
     def exists(self) -> bool:
-        """False once the snapshot was deleted."""
+        """Whether the snapshot has not been deleted."""
         return self._txn.get(self._age) is not None
 
     def get(self, key: bytes, /) -> bytes | None:

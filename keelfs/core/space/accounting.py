@@ -139,7 +139,7 @@ class UsageAccounting:
         self._require(group, cost_of(inode), keys.GROUP, inode.gid)
 
     def _require_owners(self, old: Inode, new: Inode, more: Cost) -> None:
-        """A new owner or group needs room for the whole inode, one that stays for `more`."""
+        """Check the owner's and group's quotas: a new one needs room for the whole inode, an unchanged one for `more`."""
         for prefix, before, after in ((keys.USER, old.uid, new.uid), (keys.GROUP, old.gid, new.gid)):
             if before != after:
                 self._require(self.accounts.owner(new.volume, prefix, after), cost_of(new), prefix, after)
@@ -174,8 +174,8 @@ class UsageAccounting:
         self._require(account, more, keys.TREE, number, note)
 
     def require_height(self, ino: int, levels: int) -> None:
-        """ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large after
-        a deep subdirectory has left, so this searches a few directories and lowers their heights. Call it after all other
+        """Raise ENAMETOOLONG unless a directory has at most `levels` levels of directories below it. A height stays too large
+        after a deep subdirectory has left, so this searches a few directories and lowers their heights. Call it after all other
         checks."""
         pending, searched, left = [(ino, levels)], [], _SEARCH_ENTRIES
         while pending:

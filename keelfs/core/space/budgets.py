@@ -47,7 +47,7 @@ class Stage(IntEnum):
 
 
 class Removal(NamedTuple):
-    """`turn`: its place in the queues, and `cookie`: of its entry; both only if KEPT. `accounts`: their keys."""
+    """A removal record. `turn`: its place in the queues, and `cookie`: of its entry; both only if KEPT. `accounts`: keys."""
 
     stage: Stage
     volume: int
@@ -64,8 +64,8 @@ class Removal(NamedTuple):
 
 
 class Budget(NamedTuple):
-    """`kept`: in the trash. `other`: a volume's detached trees, or a directory's orphans. `turns`: how many removals a volume
-    has queued. `saved`: the part of `other` that snapshots keep."""
+    """The usage of an account's removed files. `kept`: in the trash. `other`: a volume's detached trees, or a directory's
+    orphans. `turns`: how many removals a volume has queued. `saved`: the part of `other` that snapshots keep."""
 
     volume: int
     kept: Usage = NOTHING
@@ -159,7 +159,7 @@ def oldest(txn: ReadTxn, account: bytes, after: int = 0) -> Iterator[tuple[int, 
 
 
 def excess(used: Usage, allowed: Usage) -> Usage:
-    """By how much a limit is exceeded. 0 allows everything."""
+    """The usage beyond each limit. A limit of 0 allows everything."""
     return Usage(*[max(one - limit, 0) if limit else 0 for one, limit in zip(used, allowed, strict=True)])
 
 

@@ -128,7 +128,7 @@ def in_use(txn: ReadTxn, volume: int) -> codec.Ledger:
 
 
 def without_trash(txn: ReadTxn, volume: int, held: codec.Ledger) -> codec.Ledger:
-    """The same for a ledger that the caller has read."""
+    """Subtract the trash's usage from a ledger that the caller has read."""
     kept = txn.get(keys.trash(volume))
     value = None if kept is None else txn.get(keys.tree(codec.decode_trash(kept).ino))
     if value is None:
@@ -177,7 +177,7 @@ def _tighter(one: Gauge, other: Gauge) -> Gauge:
 
 
 class ByteLimit(NamedTuple):
-    """`left`: the headroom of an account. `times`: how often it is charged for each byte of one file."""
+    """An account's headroom (`left`), and how many `times` it is charged for each byte of one file."""
 
     left: int
     times: int

@@ -64,7 +64,7 @@ class Removals:
         return any(map(min, over, budgets.excess(total, account.limits.quota)))
 
     def keep(self, inode: Inode, cookie: int, accounts: tuple[bytes, ...]) -> Inode:
-        """The inode has become an entry of the trash. Returns it changed."""
+        """Charge an inode that has entered the trash to its budgets instead of its owners. Returns the changed inode."""
         budgets.add(self._txn, inode.ino, Removal(Stage.KEPT, inode.volume, 0, cookie, self._weight(inode), accounts))
         add(self._accounts.of(inode)[1:], cost_of(inode), -1)
         fields: list[int] = [*inode]
@@ -72,7 +72,7 @@ class Removals:
         return Inode._make(fields)
 
     def release(self, inode: Inode) -> Inode:
-        """The inode is no longer an entry of the trash, or no longer an orphan. Returns it changed."""
+        """Stop accounting for an inode as an entry of the trash, or as an orphan. Returns the changed inode."""
         budgets.drop(self._txn, inode.ino)
         if not inode.flags & TRASHED:
             return inode
@@ -80,7 +80,7 @@ class Removals:
         return inode._replace(flags=inode.flags & ~TRASHED)
 
     def abandon(self, inode: Inode, parent: int, stage: Stage = Stage.ORPHAN) -> Inode:
-        """The inode becomes an orphan, or the top of a detached tree. `parent`: where it was. Returns it changed."""
+        """Account for a new orphan, or the top of a detached tree, that was in `parent`. Returns the changed inode."""
         if inode.flags & TRASHED and (removal := budgets.find(self._txn, inode.ino)) is not None:
             accounts, inode = _directories(removal), self.release(inode)
         else:
@@ -95,7 +95,7 @@ class Removals:
             budgets.reweigh(self._txn, inode.ino, removal, self._weight(inode))
 
     def reweigh_trees(self) -> None:
-        """The same for the removed trees whose contents have changed."""
+        """Call `reweigh` for each removed tree whose contents have changed."""
         for top, account in self._accounts.trees.items():
             if account.changed and not account.parent and (self._txn.get(keys.removal(top)) is not None or self._is_trash(top)):
                 break

@@ -25,7 +25,7 @@ from keelfs.core.txn import ReadTxn, WriteTxn
 
 
 def require_support(txn: ReadTxn, inode: Inode) -> None:
-    """EOPNOTSUPP if the inode cannot have ACLs."""
+    """Raise EOPNOTSUPP if the inode cannot have ACLs."""
     if inode.is_symlink:
         raise FsError(errno.EOPNOTSUPP, "a symbolic link has no ACL")
     if not usage.ledger(txn, inode.volume).settings.acl:

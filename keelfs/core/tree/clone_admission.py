@@ -79,7 +79,7 @@ def exact(pieces: Iterable[ClonePiece]) -> Iterator[Cost]:
 
 
 def require_volume(txn: ReadTxn, volume: int, cost: Cost) -> None:
-    """ENOSPC if the volume has no room for `cost`."""
+    """Raise ENOSPC if the volume has no room for `cost`."""
     if not _fits(quotas.headroom_of_volume(txn, volume), cost):
         raise FsError(errno.ENOSPC, f"the volume has no space for {cost.bytes} bytes and {cost.files + cost.dirs} inodes more")
 

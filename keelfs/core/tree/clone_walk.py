@@ -98,7 +98,7 @@ def _weight(chunk: bytes) -> int:
 
 
 def require_readable(txn: ReadTxn, inode: Inode, cred: Cred, trail: Sequence[_Level] = (), name: bytes = b"") -> None:
-    """EACCES or EPERM unless `cred` may copy the inode itself."""
+    """Raise EACCES or EPERM unless `cred` may copy the inode itself."""
     if cred.uid == 0:
         return
     if inode.mode >> 12 in _DEVICES:

@@ -26,7 +26,7 @@ class Contents(NamedTuple):
 
 
 def require_regular(inode: Inode, otherwise: int = errno.EINVAL) -> None:
-    """EISDIR for a directory, `otherwise` for any other inode that is not a regular file."""
+    """Raise EISDIR for a directory, `otherwise` for any other inode that is not a regular file."""
     if not inode.is_reg:
         raise FsError(errno.EISDIR if inode.is_dir else otherwise, f"inode {inode.ino} is not a regular file")
 

@@ -207,7 +207,7 @@ def cost_to_lose(txn: ReadTxn, ctx: Context, inode: Inode, parent: int) -> Cost:
 
 
 def _names_in(txn: ReadTxn, inode: Inode, parent: int) -> ChargedNames:
-    """Without a record: no names, and the bytes that the first one costs."""
+    """The inode's names in a directory, and their charge. Without a record: no names, and what the first one costs."""
     value = txn.get(keys.link(inode.ino, parent))
     return ChargedNames(0, bytes_of(inode)) if value is None else codec.decode_names(value)
 

@@ -188,7 +188,7 @@ def keep_allocated(txn: WriteTxn, session: int, left: bytes) -> None:
 
 
 def use_allocated(txn: WriteTxn, session: int, numbers: list[int]) -> None:
-    """`take_allocated` and `keep_allocated` for each of the numbers."""
+    """Call `take_allocated` and `keep_allocated` for each of the numbers."""
     first, count = numbers[0], len(numbers)
     left = codec.without_first(txn.get(keys.inode_allocation(session)) or b"", first, count)
     if left and numbers == list(range(first, first + count)):

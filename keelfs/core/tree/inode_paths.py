@@ -31,7 +31,7 @@ def search(txn: ReadTxn, ino: int, limit: int) -> Iterator[bytes | None]:
 
 
 def _of_directory(txn: ReadTxn, volume: int, ino: int) -> Generator[None, None, bytes | None]:
-    """The root's path is empty. None in a tree that is being removed."""
+    """Find a directory's path, in steps. It is empty for the root, and None in a tree that is being removed."""
     parts: list[bytes] = []
     while (value := txn.get(keys.inode(ino))) is not None and len(parts) in ancestors.LEVELS:
         parent = codec.decode_inode(ino, value).parent

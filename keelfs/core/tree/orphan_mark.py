@@ -20,7 +20,7 @@ _LAYOUTS: Final = [struct.Struct(f">{count}Q") for count in range(_LEVELS + 1)]
 
 
 class OrphanMark(NamedTuple):
-    """`unnamed`: made by O_TMPFILE. `above`: directories, upwards."""
+    """The record of an orphan. `unnamed`: made by O_TMPFILE. `above`: its directories, upwards."""
 
     unnamed: bool
     above: tuple[int, ...]
@@ -32,7 +32,7 @@ def encode(above: Sequence[int] = (), *, unnamed: bool = False) -> bytes:
 
 
 def decode(value: bytes) -> OrphanMark:
-    """Raises CorruptState."""
+    """Decode an orphan's mark. Raises CorruptState."""
     count, start = divmod(len(value), 8)
     if value[:start] not in _HEADS or count > _LEVELS:
         raise CorruptState("not an orphan's mark")
