@@ -72,7 +72,7 @@ class StateMachine(Protocol):
 
     @property
     def overloaded(self) -> bool:
-        """Too many applied changes wait in memory: callers that can wait should do so."""
+        """Whether too many applied changes wait in memory. Callers that can wait should then do so."""
 
     async def capture(self) -> Capture:
         """Capture the state for a state image, at an index that is applied now or later. Raises OSError, StoreError."""
@@ -131,7 +131,7 @@ class Replicator(Protocol):
         """Wait until the state holds everything acknowledged before the call; returns its index. Raises like `propose`."""
 
     def trim(self, index: int) -> None:
-        """Entries up to `index` are no longer needed for recovery: they may be removed, now or later."""
+        """Allow the entries up to `index` to be removed, now or later: recovery no longer needs them."""
 
     def status(self) -> ReplicatorStatus:
         """The current status, for display and metrics."""
@@ -164,7 +164,7 @@ class ClusterControl(Protocol):
         """Also look for these members at these peer addresses. Needs no leader, and changes nothing that is durable."""
 
     def abstain(self) -> None:
-        """This node is about to stop: it must not become the leader any more."""
+        """Keep this node from becoming the leader, because it is about to stop."""
 
     async def propose_marker(self, payload: bytes) -> int:
         """Log a marker for StateMachine.mark; returns its index."""

@@ -213,7 +213,7 @@ class LocalReplicator:
         done(self._state.index_applied if self._stopped is None else Stopped(self._stopped))
 
     async def read_barrier(self) -> int:
-        """Returns at once: entries are applied before they are acknowledged, so the state is always current."""
+        """Return the applied index at once: entries are applied before they are acknowledged, so it is always current."""
         if self._stopped is not None:
             raise Stopped(self._stopped)
         return self._state.index_applied
@@ -237,9 +237,7 @@ class LocalReplicator:
 
     @property
     def space_low(self) -> bool:
-        """The disk has no room for the next log segment. The remaining space is for deletions: refuse operations that need
-        space.
-        """
+        """Whether the disk has no room for the next log segment. The rest is for deletions: refuse what needs space."""
         return self._wal is not None and self._wal.space_low
 
     # -- one batch -----------------------------------------------------------------------------------------------------------
@@ -283,8 +281,7 @@ class LocalReplicator:
         return batch, size
 
     def _synced(self, first: int, error: Exception | None) -> None:
-        """The sync of a batch that begins with entry `first` has ended: apply and answer it. If a thread syncs, start the next
-        sync before that."""
+        """Apply and answer the synced batch that begins with entry `first`. If a thread syncs, start the next sync first."""
         batch, self._syncing = self._syncing, []
         if self._failed:
             self._fail("", batch)
@@ -336,7 +333,7 @@ class LocalReplicator:
         self._applying = False
 
     def _fail(self, reason: str, batch: list[_Proposal]) -> None:
-        """Fail-stop: the order of later entries can no longer be trusted."""
+        """Stop, and fail all waiting proposals: the order of later entries can no longer be trusted."""
         if not self._failed:
             self._failed, self._stopped = True, reason
         stopped = Stopped(self._stopped or reason)

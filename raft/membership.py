@@ -32,7 +32,7 @@ _EVERYWHERE: Final = ("0.0.0.0", "0", "[::]")
 
 
 class Addresses(NamedTuple):
-    """As in Member."""
+    """A node's three addresses, as in Member."""
 
     peer: str
     client: str
@@ -51,8 +51,8 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """`members` are sorted by name. `index` is the log entry that set it, 0 for the cluster's initial membership. `voters` are
-    their names, and `quorum` is how many of them make a majority: both are asked for at every entry."""
+    """The cluster's `members`, sorted by name. `index` is the log entry that set them, 0 for the initial membership. `voters`
+    are their names, and `quorum` is how many of them make a majority: both are asked for at every entry."""
 
     members: tuple[Member, ...] = ()
     index: int = 0
@@ -157,7 +157,7 @@ def encode(membership: Membership) -> bytes:
 
 
 def decode(data: bytes, index: int) -> Membership:
-    """Raises ValueError for anything that `encode` would not have written."""
+    """Decode a membership. Raises ValueError for anything that `encode` would not have written."""
     try:
         message = decoding.decode(pb.Membership, data)
     except Exception as error:
@@ -172,7 +172,7 @@ def decode(data: bytes, index: int) -> Membership:
 
 
 def check(member: Member) -> None:
-    """Raises Refused if the name or an address is invalid."""
+    """Raise Refused if the member's name or an address is invalid."""
     if not NAME.fullmatch(member.name):
         raise Refused(EINVAL, f"{member.name[:64]!r} is not a node name; use up to 32 of a-z, 0-9 and '-'")
     for address in (member.peer, member.client, member.admin):

@@ -33,7 +33,7 @@ class PendingCalls:
         self._drained: asyncio.Event | None = None
 
     def require_running(self) -> None:
-        """Raises Stopped."""
+        """Raise Stopped if the replicator has stopped."""
         if self.stopped is not None:
             raise Stopped(self.stopped)
 
@@ -44,7 +44,7 @@ class PendingCalls:
         return call
 
     def answer(self, token: object, outcome: object) -> None:
-        """Does nothing for a call that `fail_all` has answered: the node may still return its token."""
+        """Complete a call, unless `fail_all` has answered it already: the node may still return its token."""
         assert isinstance(token, PendingCall)
         if token in self.open:
             self.open.discard(token)
@@ -59,7 +59,7 @@ class PendingCalls:
         heapq.heappush(self._reads, (index, next(self._order), token))
 
     def serve_reads(self, applied: int) -> None:
-        """The state has reached the index `applied`."""
+        """Answer the reads that wait for an index up to `applied`."""
         reads = self._reads
         while reads and reads[0][0] <= applied:
             self.answer(heapq.heappop(reads)[2], applied)

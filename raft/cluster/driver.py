@@ -41,7 +41,7 @@ class DriverOwner(Protocol):
     on_leading: Callable[[bool], None]  # see api.ClusterControl
 
     def ticked(self) -> None:
-        """The node has ticked, and no sync runs."""
+        """Called after the node has ticked, while no sync runs."""
 
 
 class NodeDriver:
@@ -76,7 +76,7 @@ class NodeDriver:
         self._read_at = -math.inf
 
     def close(self) -> None:
-        """Neither tick nor flush the node any more."""
+        """Stop ticking and flushing the node."""
         self._closed = True
         for timer in (self._timer, self._batch_timer):
             if timer is not None:
@@ -227,7 +227,7 @@ class NodeDriver:
             raise error
 
     def _synced(self, failure: Exception | None) -> None:
-        """The log is durable, or not: finish the flush, then handle what has waited for it."""
+        """Finish the flush after a sync has succeeded or failed, then handle the inputs that have waited for it."""
         if failure is None or isinstance(failure, ReplicationError):
             self._contained(self.node.end_flush, failure)
             self._watch_batch()

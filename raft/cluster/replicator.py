@@ -73,7 +73,7 @@ class ClusterOptions:
 
 
 class ClusterReplicator:
-    """`failed` resolves to the reason when the replicator stops by itself."""
+    """The replicator of a cluster. `failed` resolves to the reason when it stops by itself."""
 
     failed: asyncio.Future[ReplicationError]
     identity: NodeIdentity
@@ -140,7 +140,7 @@ class ClusterReplicator:
         await self._close()
 
     def _open_files(self) -> None:
-        """In a worker thread: a long log takes seconds to read."""
+        """Open the identity, the log and the peer book. Runs in a worker thread: a long log takes seconds to read."""
         disk, options = self._disk, self._options
         disk.make_directory(self._directory)
         diverged.require_unmarked(disk, self._directory)
@@ -187,7 +187,7 @@ class ClusterReplicator:
         )
 
     def ticked(self) -> None:
-        """On the leader, record the followers' progress and their new addresses."""
+        """Record the followers' progress and their new addresses, if this node leads."""
         now = time.monotonic()
         if self._node.role == LEADER and now >= self._book_at:
             self._book_at = now + _BOOK_INTERVAL_S
@@ -294,7 +294,7 @@ class ClusterReplicator:
 
     @property
     def space_low(self) -> bool:
-        """See LocalReplicator.space_low."""
+        """Whether the disk has no room for the next log segment."""
         return self._raft_log.space_low
 
     # -- api.ClusterControl ----------------------------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ class Agreement:
         self.newest = (index, digest)
 
     def restart(self, index: int, digest: bytes) -> None:
-        """This node's state was replaced: nothing before `index` is known."""
+        """Forget all digests and start again at `index`, after this node's state was replaced."""
         self._own.clear()
         self._reported.clear()
         self.record(index, digest)

@@ -20,7 +20,7 @@ from keelfs.raft.consensus.timing import Flow, Timing
 
 
 class Batching:
-    """Times are seconds of the node's clock."""
+    """Decides when a batch of entries is sent; times are seconds of the node's clock."""
 
     def __init__(self, timing: Timing, flow: Flow) -> None:
         self.prompt: list[str] = []
@@ -32,7 +32,7 @@ class Batching:
         self._late_at = inf  # while the leader waits for the quorum
 
     def add(self, size: int) -> None:
-        """The leader has appended an entry of `size` bytes."""
+        """Count an entry of `size` bytes that the leader has appended."""
         self._remaining -= size
 
     def hurry(self) -> None:
@@ -54,7 +54,7 @@ class Batching:
         self._late_at = inf
 
     def expect_quorum(self, now: float) -> None:
-        """An entry or a round that only the prompt followers have waits for their answers."""
+        """Set the deadline, unless one is set, for answers to an entry or a round that only the prompt followers have."""
         if self._late_at == inf:
             self._late_at = now + self._timing.late_s
 
@@ -66,7 +66,7 @@ class Batching:
         self.prompt = sorted(able, key=lambda name: name not in self.prompt)[:needed]
 
     def overtake(self, name: str, peers: Mapping[str, Progress]) -> None:
-        """The voter `name`, which is not prompt, has answered. It replaces a prompt one that is behind it."""
+        """Let the voter `name`, which is not prompt and has just answered, replace a prompt one that is behind it."""
         peer = peers[name]
         for place, other in enumerate(self.prompt):
             if other not in peers or (peers[other].match, peers[other].round) < (peer.match, peer.round):

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class CatchUp:
-    """Entries after `index` are kept. `is_waiting`: the state image is being made or installed. `sent_bytes`: of that image."""
+    """Keeps the entries after `index` for a follower. `is_waiting`: its image is being made or installed. `sent_bytes`: of that
+    image."""
 
     index: int
     progress_at: float
@@ -26,7 +27,7 @@ class CatchUp:
     sent_bytes: int = 0
 
     def answered(self, match: int, now: float) -> None:
-        """The follower has answered, and its log is known to be equal up to `match`."""
+        """Record an answer of the follower, whose log is known to be equal up to `match`."""
         if match > self.index:
             self.index, self.progress_at, self.is_waiting, self.sent_bytes = match, now, False, 0
         elif self.is_waiting:

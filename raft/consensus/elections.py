@@ -40,25 +40,25 @@ class NodeEvents(Protocol):
         """Apply these entries in this order; each comes once per process, with the token if it was proposed on this node."""
 
     def rejected(self, token: object, error: ReplicationError) -> None:
-        """The request of `token` failed: without effect (NotLeader, Refused) or with an unknown outcome (OutcomeUnknown)."""
+        """Called when a request has failed: without effect (NotLeader, Refused), or perhaps with it (OutcomeUnknown)."""
 
     def read_ready(self, token: object, index: int) -> None:
-        """The read of `token` is linearizable on any state that has reached `index`."""
+        """Called when the read of `token` is linearizable on any state that has reached `index`."""
 
     def changed(self, token: object, membership: Membership) -> None:
-        """A change of membership is committed."""
+        """Called when a change of membership is committed."""
 
     def transferred(self, token: object, leader: str) -> None:
-        """The leadership transfer has ended; `leader` leads now."""
+        """Called when the leadership transfer has ended; `leader` leads now."""
 
     def role(self, role: str, leader: str | None, term: int) -> None:
-        """This node's role, its term or the leader it knows has changed."""
+        """Called when this node's role, its term or the leader it knows has changed."""
 
     def membership_changed(self, membership: Membership) -> None:
-        """Another membership is in force; it may be uncommitted."""
+        """Called when another membership is in force; it may be uncommitted."""
 
     def halted(self, error: ReplicationError) -> None:
-        """The node has stopped for good: its disk failed, or continuing would break a guarantee."""
+        """Called when the node has stopped for good: its disk failed, or continuing would break a guarantee."""
 
 
 class Elections(Upstream):
@@ -116,7 +116,7 @@ class Elections(Upstream):
         return self._rng.uniform(self.timing.election_min_s, self.timing.election_max_s)
 
     def _hears_leader(self) -> bool:
-        """True if this node heard from the leader within the shortest election timeout, so no election is needed."""
+        """Whether this node heard from the leader within the shortest election timeout, so no election is needed."""
         if self.role == LEADER:
             return True
         return self.leader is not None and self._clock() - self._leader_contact_at < self.timing.election_min_s
@@ -126,7 +126,7 @@ class Elections(Upstream):
         return 0.0 if self.role == LEADER else self._clock() - self._led_at
 
     def _is_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Section 5.4.1: the other node's log is at least as up to date as this one."""
+        """Whether the other node's log is at least as up to date as this one (section 5.4.1)."""
         return (last_term, last_index) >= (self.raft_log.last_term, self.raft_log.last_index)
 
     # -- changes of role -----------------------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class Elections(Upstream):
     # -- becoming leader -----------------------------------------------------------------------------------------------------
 
     def _ask(self) -> None:
-        """PreVote: ask whether a majority would vote for this node. Late votes of a failed election no longer count."""
+        """Ask whether a majority would vote for this node (PreVote). Late votes of a failed election no longer count."""
         self.set_role(FOLLOWER)
         self.leader = None
         self._asking = self.term + 1
@@ -260,7 +260,7 @@ class Elections(Upstream):
             self._run(transfer=True)
 
     def _transfer_is_over(self, leader: str) -> None:
-        """A leader is known: report the outcome of the transfer."""
+        """End the leadership transfer and report its outcome, now that a leader is known."""
         token, self._transfer_token = self._transfer_token, None
         self._transfer_to, self._transfer_until = None, NEVER
         if token is not None:

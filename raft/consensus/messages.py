@@ -33,7 +33,7 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply:
-    """`term` repeats the question's term when granted, else it is the sender's."""
+    """The answer to a PreVote. `term` repeats the question's term when granted, else it is the sender's."""
 
     term: int
     granted: bool
@@ -41,7 +41,7 @@ class PreVoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Vote:
-    """`transfer`: the leader itself asked for this election, so leader stickiness does not apply."""
+    """A request for a vote. `transfer`: the leader itself asked for this election, so leader stickiness does not apply."""
 
     term: int
     last_index: int
@@ -71,11 +71,8 @@ class Append:
 
 @dataclass(slots=True)
 class AppendReply:
-    """`success`: the log equals the leader's up to `match`, durably. Otherwise `match` is where the leader may try next.
-
-    `round` is the newest one received from the leader of `term`. (`point`, `digest`) is the state's digest at an index, for
-    comparison; `point` is 0 when there is none.
-    """
+    """The answer to an Append. `success`: the log equals the leader's up to `match`, durably; otherwise the leader may try
+    there next. `round`: the newest from the leader of `term`. `digest`: the state's at the index `point`, or 0 without one."""
 
     term: int
     success: bool
@@ -102,7 +99,7 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
-    """`index` 0: the sender cannot tell (it no longer leads, or cannot reach a majority)."""
+    """The leader's read index; 0 if the sender cannot tell (it no longer leads, or cannot reach a majority)."""
 
     term: int
     id: int

@@ -82,7 +82,7 @@ class ImagePort(Protocol):
         """Write a received piece; returns the offset of the next one. Raises OSError."""
 
     def install(self, image: ImageMeta) -> None:
-        """All pieces are here: verify them and replace the state, in the background. Ends with `RaftNode.installed`."""
+        """Verify the received image and replace the state with it, in the background. Ends with `RaftNode.installed`."""
 
 
 class RaftNode(Replication):
@@ -238,14 +238,14 @@ class RaftNode(Replication):
         self._continue_transfer()
 
     def applied(self, index: int, digest: bytes) -> None:
-        """The state machine has applied entry `index`, with this digest."""
+        """Record that the state machine has applied entry `index`, with this digest."""
         self._applied_index = index
         self._handed_total -= self._handed_bytes.pop(index, 0)
         self.agreement.record(index, digest)
 
     def trim(self, index: int, free_bytes: float = math.inf) -> None:
-        """The state is durable up to `index`: remove the log before it, except what followers need after an image. For them,
-        the log takes at most as much space as is still free on its disk."""
+        """Remove the log before `index`, up to which the state is durable, but keep what followers need after an image. For
+        them, the log takes at most as much space as is still free on its disk."""
         point = min([index, *(self._kept_after(name, peer, index, free_bytes) for name, peer in self.peers.items())])
         if point > self.raft_log.base_index:
             self._guard(self.raft_log.trim, min(point, self.handed_index))
@@ -283,8 +283,7 @@ class RaftNode(Replication):
         return max(due - now, 0.0)
 
     def _excuse(self, now: float) -> None:
-        """After a pause of this process or a clock jump, do not count the gap as silence of the others: read waiting messages
-        first.
+        """Extend the timeouts after a pause of this process or a clock jump, so that waiting messages are read first.
 
         This affects timeouts only: no guarantee depends on how long anything takes.
         """
@@ -308,12 +307,12 @@ class RaftNode(Replication):
         self.end_flush(self.sync() if self.needs_sync else None)
 
     def begin_flush(self) -> None:
-        """The first part of `flush`: send. If the node then `needs_sync`, call `sync`, and `end_flush` in any case."""
+        """Send messages, as the first part of `flush`. Then call `sync` if the node `needs_sync`, and always `end_flush`."""
         self._guard(self._confirm_change)
         self._guard(self._begin_flush)
 
     def flush_in(self) -> float:
-        """After a flush: the seconds until the next one is due even without an input. Infinite if nothing is held back."""
+        """The seconds after a flush until the next one is due even without an input. Infinite if nothing is held back."""
         if self.role != LEADER or self.stopped is not None:
             return NEVER
         return max(self.batching.due_at(self.raft_log.last_index) - self._clock(), 0.0)
@@ -331,7 +330,7 @@ class RaftNode(Replication):
         return None
 
     def end_flush(self, failure: ReplicationError | None) -> None:
-        """The last part of `flush`: answer, commit, hand over. `failure`: what `sync` returned."""
+        """Answer, commit and hand over, as the last part of `flush`. `failure` is what `sync` returned."""
         self._guard(self._end_flush, failure)
 
     def _begin_flush(self) -> None:
@@ -376,7 +375,7 @@ class RaftNode(Replication):
         return members.acquaintances(newest_first)
 
     def _tell_acquaintances(self) -> None:
-        """A change is committed: stop listening to removed nodes."""
+        """Announce the membership again once its change is committed, so that removed nodes are no longer heard."""
         settled = self.members.index <= self.commit_index
         if settled and not self._told_settled:
             self.events.membership_changed(self.members)
@@ -435,7 +434,7 @@ class RaftNode(Replication):
             self._reject_read(token)
 
     def _restart(self, name: str) -> None:
-        """The connection to this peer was replaced: messages under way in either direction are lost."""
+        """Probe a peer again after its connection was replaced, which loses the messages under way in both directions."""
         peer = self.peers.get(name)
         if peer is not None:
             peer.restart(self.raft_log.last_index)
@@ -452,7 +451,7 @@ class RaftNode(Replication):
                 self.state_reports.forget(old.name)
 
     def _require_settled(self) -> None:
-        """Thesis 4.1 and its erratum: no change before an entry of this term is committed, and only one at a time."""
+        """Refuse a change until an entry of this term and the previous change are committed (thesis 4.1 and its erratum)."""
         if self._unconfirmed is not None or self.commit_index < max(self.noop_index, self.members.index):
             raise Refused(EAGAIN, "another change of the membership is not committed yet; try again")
 
@@ -483,9 +482,8 @@ class RaftNode(Replication):
         return max(able, key=lambda name: (able[name].has_applied(recent), able[name].match), default="")
 
     def _continue_transfer(self) -> None:
-        """Thesis 3.10: accept nothing new, and tell the target to start an election as soon as it has the whole log and has
-        applied most of it. First wait until all proposals of this node are answered, so that no outcome stays unknown.
-        """
+        """Tell the transfer's target to start an election, once it has the whole log and has applied most of it (thesis 3.10).
+        First wait until all proposals of this node are answered, so that no outcome stays unknown."""
         to = self._transfer_to
         peer = self.peers.get(to or "")
         if to is None or peer is None or self._transfer_told or self._tokens or self._change_token is not None:
@@ -703,7 +701,7 @@ class RaftNode(Replication):
             self._incoming = None  # probably no space: the leader will offer again
 
     def _take_piece(self, incoming: ImageMeta, offset: int) -> None:
-        """The file is complete up to `offset`: request the next piece or install it."""
+        """Request the image's next piece from `offset` on, or install the image if it is complete."""
         if incoming.index <= self.commit_index:
             self._incoming = None
             self._pull(incoming, incoming.size)  # the log has reached this index meanwhile: the state must not go back
@@ -722,7 +720,7 @@ class RaftNode(Replication):
             self.send(self.leader, ImagePull(self.term, image.index, image.term, offset))
 
     def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
-        """The state was replaced by the state image, durably. The log continues after it as soon as the disk has room."""
+        """Continue after a state image that has durably replaced the state. The log follows once the disk has room."""
         self._settling = (image, membership, digest)
         self._guard(self._settle_image)
 
@@ -749,7 +747,7 @@ class RaftNode(Replication):
         self._pull(image, image.size)
 
     def install_failed(self) -> None:
-        """The state image was damaged or there was no room; the old state is still in place."""
+        """Abandon an image that was damaged or did not fit on the disk. The old state is still in place."""
         self._installing, self._incoming = False, None
 
 

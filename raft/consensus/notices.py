@@ -18,7 +18,7 @@ class Notices:
         self._silent_until: BoundedMap[Hashable, float] = BoundedMap(KEYS_MAX)
 
     def due(self, *what: Hashable) -> bool:
-        """True if the message may be logged (again). Remembers 256 different messages and forgets the oldest."""
+        """Whether the message may be logged (again). Remembers 256 different messages and forgets the oldest."""
         now = self._clock()
         if now < self._silent_until.get(what, now):
             return False

@@ -21,7 +21,7 @@ NEVER = float("-inf")
 
 
 class Progress:
-    """`match`: the last entry known to be durable there and equal to ours. `next`: the first entry to send."""
+    """A follower's progress. `match`: the last entry known to be durable there and equal to ours. `next`: the next to send."""
 
     __slots__ = (
         "applied",
@@ -65,26 +65,26 @@ class Progress:
         return not self.applied or self.applied >= index
 
     def may_send(self, flow: Flow, now: float) -> bool:
-        """True if more entries may be sent now."""
+        """Whether more entries may be sent now."""
         if self.probing:
             return not self.inflight and now >= self.held_until
         return len(self.inflight) < flow.inflight_messages and self.inflight_bytes < flow.inflight_bytes
 
     def sent(self, last: int, size: int) -> None:
-        """Entries up to `last` were sent."""
+        """Record that the entries up to `last` were sent."""
         self.probed = self.next if self.probing else 0
         self.inflight.append((last, size))
         self.inflight_bytes += size
         self.next = last + 1
 
     def told(self, now: float, round_: int, commit: int) -> None:
-        """A message with the current round and commit index was sent."""
+        """Record that a message with the current round and commit index was sent."""
         self.sent_at = now
         self.round_sent = round_
         self.commit_told = commit
 
     def acknowledged(self, match: int) -> None:
-        """The logs are equal up to `match`."""
+        """Record that the logs are equal up to `match`."""
         if match > self.match:
             self.match = match
         if self.next <= self.match:
@@ -98,16 +98,15 @@ class Progress:
             self.offered = None
 
     def refused(self, hint: int, again_at: float) -> None:
-        """A message did not fit; the follower suggests continuing after `hint`. If those are the entries it was just sent, it
-        cannot take them now, and they are sent again at `again_at`.
-        """
+        """Probe again from the follower's `hint`, after it has refused a message. If those are the entries it was just sent, it
+        cannot take them now, and they are sent again at `again_at`."""
         probed = self.probed
         self.restart(min(hint, self.next - 2))
         if self.next == probed:
             self.held_until = again_at
 
     def restart(self, after: int) -> None:
-        """Everything in flight is lost or useless: probe again from after `after`."""
+        """Forget everything in flight, and probe again with the entries after `after`."""
         self.next = max(after, self.match) + 1
         self.probing = True
         self.probed = 0

@@ -38,14 +38,14 @@ class Reads:
         self.waiting = []
 
     def confirmed(self, number: int) -> list[ReadRound]:
-        """A majority has answered round `number`: returns the rounds whose reads may be served, oldest first."""
+        """Remove and return the rounds up to `number`, which a majority has answered, oldest first."""
         done = []
         while self._rounds and self._rounds[0].number <= number:
             done.append(self._rounds.popleft())
         return done
 
     def drop(self) -> list[object]:
-        """Leadership is lost: returns all reads that still wait."""
+        """Remove and return all reads that still wait, when leadership is lost."""
         tokens = [token for round_ in self._rounds for token in round_.tokens] + self.waiting
         self._rounds.clear()
         self.waiting = []

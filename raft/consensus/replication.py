@@ -97,7 +97,7 @@ class Replication(Elections):
             )
 
     def _membership_moved(self) -> None:
-        """Another membership in the log is in force."""
+        """Update the peers and notify the owner, if the log's membership has changed."""
         membership = self.raft_log.membership
         if membership == self._told_membership:
             return
@@ -112,7 +112,7 @@ class Replication(Elections):
         self.events.membership_changed(membership)
 
     def _check_quorum(self, now: float) -> None:
-        """Thesis 6.2. A voter counts as reached for one election timeout after its last answer."""
+        """Step down unless a majority has answered within one election timeout (thesis 6.2)."""
         horizon = now - self.timing.election_max_s
         if not self._is_majority({name for name, peer in self.peers.items() if peer.last_contact_at >= horizon} | {self.name}):
             self._follow(self.term, None)
@@ -239,7 +239,7 @@ class Replication(Elections):
         self._membership_moved()
 
     def _require_uncommitted(self, index: int) -> None:
-        """The leader has a different entry at `index`: stop if this one is committed."""
+        """Raise LogCorrupt if the entry at `index`, which differs from the leader's, is committed."""
         if index <= max(self.commit_index, self._learned):
             raise LogCorrupt(
                 f"the leader of term {self.term} has another entry {index} than this node, which knows that its own is "
@@ -284,7 +284,7 @@ class Replication(Elections):
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:
-        """Sections 5.3 and 5.4.2. The leader counts itself only while it is a voter, and only up to its last sync."""
+        """Commit what a majority has (sections 5.3 and 5.4.2). The leader counts only as a voter, up to its last sync."""
         raft_log, committed = self.raft_log, self.commit_index
         if raft_log.last_index == committed:
             return
@@ -305,7 +305,7 @@ class Replication(Elections):
     # -- one durable write for all -------------------------------------------------------------------------------------------
 
     def _synced(self, failure: ReplicationError | None) -> None:
-        """The log was made durable, or not. A full disk drops the new entries: none of them may have been acknowledged."""
+        """Handle the outcome of a sync. A full disk drops the new entries: none of them may have been acknowledged."""
         if isinstance(failure, Refused):
             self._taken_back()
         elif failure is not None:
@@ -315,7 +315,7 @@ class Replication(Elections):
             self.commit_index = self._learned
 
     def _taken_back(self) -> None:
-        """The disk is full, and entries appended since the last sync were removed from the log."""
+        """Retract what depended on the entries that a full disk has removed from the log since the last sync."""
         last = self.raft_log.last_index
         if self.role != FOLLOWER or self._asking:
             # A leader has sent these entries, or a candidate has told voters how long its log is: neither is true any more.

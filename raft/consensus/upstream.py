@@ -41,7 +41,7 @@ class CallbackTransport(Transport):  # type: ignore[misc]  # pysyncobj is untype
         return self._send(str(node.id), message)
 
     def addNode(self, node: Node) -> None:
-        """Does nothing: connections follow the membership (peer_transport.py)."""
+        """Do nothing: connections follow the membership (peer_transport.py)."""
 
     dropNode = addNode
 
@@ -96,7 +96,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         return str(self._SyncObj__votedForNodeId or "")
 
     def set_term(self, term: int, voted_for: str) -> None:
-        """Durable on return (figure 2: updated on stable storage before responding to RPCs). Raises Stopped, Refused."""
+        """Save the term and the vote durably, as figure 2 requires before a response. Raises Stopped, Refused."""
         self.raft_log.save_vote(term, voted_for)  # first: memory must not hold what the disk does not
         self._SyncObj__setCurrentTerm(term, voted_for or None)
 
@@ -152,7 +152,7 @@ class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
         raise NotImplementedError
 
     def _shut(self, *_: Any, **__: Any) -> NoReturn:
-        """Replaces upstream code that must never run here."""
+        """Raise an error in place of upstream code that must never run here."""
         raise RuntimeError("a part of pysyncobj that this node has replaced was called")
 
     _applyCommand = _shut

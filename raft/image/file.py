@@ -208,7 +208,7 @@ class ImageReader:
         self.close()
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the file, if it is still open."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             self._disk.close(fd)
@@ -282,7 +282,7 @@ class IncomingImage:
     """
 
     def __init__(self, disk: Disk, directory: str, offered: ImageMeta) -> None:
-        """Raises ValueError for impossible values, OSError."""
+        """Open the partial file of an offered image, and remove others. Raises ValueError for impossible values, OSError."""
         index, term, size, checksum = offered.index, offered.term, offered.size, offered.checksum
         if len(checksum) != CHECKSUM_BYTES or not _SMALLEST <= size <= FILE_MAX or index < 0 or term < 0:
             raise ValueError(f"no state image has {size} bytes and a checksum of {len(checksum)}")
@@ -326,7 +326,7 @@ class IncomingImage:
         return self._offset
 
     def complete(self) -> str:
-        """All pieces are here: verify the whole file, give it its name and return its path. For a worker thread.
+        """Verify the complete file, give it its final name and return its path. Runs in a worker thread.
 
         ImageDamaged: the file was removed, start again. OSError: the file is still here.
         """
@@ -354,7 +354,7 @@ class IncomingImage:
         _remove_if_there(self._disk, self._path)
 
     def close(self) -> None:
-        """Idempotent. Received pieces stay, to be resumed."""
+        """Close the file, if it is still open. Received pieces stay, so that the transfer can resume."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             self._disk.close(fd)
@@ -379,7 +379,7 @@ def _encode_header(header: ImageHeader) -> bytes:
 
 
 def _decode_header(body: bytes) -> ImageHeader:
-    """Raises ValueError, struct.error."""
+    """Decode an image's header. Raises ValueError, struct.error."""
     index, term, membership_index, created_ns = _FIXED.unpack_from(body)
     fields: list[bytes] = []
     at = _FIXED.size

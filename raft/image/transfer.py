@@ -62,16 +62,16 @@ class ImageOwner(Protocol):
         """Record durably that the state is about to be replaced. Raises ValueError, ReplicationError."""
 
     async def cancel(self) -> None:
-        """The state was not replaced. Raises ReplicationError."""
+        """Cancel an installation that has not replaced the state. Raises ReplicationError."""
 
     def installed(self, image: ImageMeta, membership: Membership, digest: bytes) -> None:
-        """The state image has replaced the state."""
+        """Called when the state image has replaced the state."""
 
     def not_installed(self, reason: str) -> None:
-        """The old state is still in place."""
+        """Called when an installation has failed, and the old state is still in place."""
 
     def broken(self, error: ReplicationError) -> None:
-        """It is unknown which state is in place."""
+        """Called when an installation has failed, and it is unknown which state is in place."""
 
 
 class ImageTransfer:
@@ -86,7 +86,7 @@ class ImageTransfer:
         name: str,
         owner: ImageOwner,
     ) -> None:
-        """Raises OSError."""
+        """Create the directory of images, and remove leftover files. Raises OSError."""
         self._disk = disk
         self._directory = os.path.join(directory, DIRECTORY)
         self._state = state
@@ -174,7 +174,7 @@ class ImageTransfer:
         return ImageProgress(self._made_bytes, 0) if catch_up is not None and catch_up.is_waiting else None
 
     def trimmed(self, base_index: int) -> None:
-        """The log begins after this entry now."""
+        """Drop the newest image if the log, which now begins after `base_index`, no longer continues it."""
         if self._newest is not None and self._newest[0].index < base_index:
             self._replace(None)
 
@@ -233,7 +233,7 @@ class ImageTransfer:
                     asyncio.get_running_loop().run_in_executor(None, self._disk.close, fd)
 
     async def _check_newest(self, meta: ImageMeta, path: str) -> None:
-        """A follower has received the whole file. Verify our copy, and remove it if it is damaged: it would fail every time."""
+        """Verify an image that a follower has fully received, and remove it if it is damaged: it would fail every time."""
         try:
             await asyncio.to_thread(_check_file, self._disk, path, meta.checksum)
         except (OSError, ImageDamaged) as error:
@@ -281,7 +281,7 @@ class ImageTransfer:
 
 
 def free_bytes(directory: str) -> float:
-    """Infinite if it is not known."""
+    """The free space on a directory's disk; infinite if it is not known."""
     try:
         return shutil.disk_usage(directory).free
     except OSError:
@@ -289,7 +289,7 @@ def free_bytes(directory: str) -> float:
 
 
 def _check_file(disk: Disk, path: str, checksum: bytes) -> None:
-    """For a worker thread. Raises ImageDamaged, OSError."""
+    """Verify an image file against its checksum, in a worker thread. Raises ImageDamaged, OSError."""
     with ImageReader(disk, path) as reader:
         if reader.verify() != checksum:
             raise ImageDamaged(path, 0, "another state image begins")

@@ -56,7 +56,7 @@ class BaseFile:
     """Owns the file of one directory, which the caller has locked."""
 
     def __init__(self, disk: Disk, directory: str, reserve: Reserve) -> None:
-        """Reads the file and never creates it. Raises LogCorrupt, OSError."""
+        """Read the file, but never create it. Raises LogCorrupt, OSError."""
         self._directory = directory
         self._reserve = reserve
         self._stopped: str | None = None
@@ -69,7 +69,7 @@ class BaseFile:
             reserve.settle(FILE_NAME, data)
 
     def save(self, value: LogBase) -> None:
-        """Durable on return. Refused(ENOSPC): probably unchanged, and the next save decides. Stopped: no more saves."""
+        """Save the value durably. Refused(ENOSPC): probably unchanged, and the next save decides. Stopped: no more saves."""
         if self._stopped is not None:
             raise Stopped(self._stopped)
         try:

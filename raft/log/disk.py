@@ -51,7 +51,7 @@ class Disk(Protocol):
         """Write, and return when the data survives a power loss. After an error any part may have been written."""
 
     def write_zeros(self, fd: int, count: int, offset: int) -> None:
-        """As `write_durable`, for space that small writes will overwrite."""
+        """Write zeros as `write_durable` would, for space that small writes will overwrite."""
 
     def rename(self, source: str, target: str) -> None: ...
 

@@ -44,7 +44,7 @@ class HardStateFile:
     """Owns the file of one directory, which the caller has locked."""
 
     def __init__(self, disk: Disk, directory: str, *, must_exist: bool = False, reserve: Reserve | None = None) -> None:
-        """Reads the file; creates it when it is missing, unless `must_exist`. Raises LogCorrupt, Stopped, OSError."""
+        """Read the file, or create it if it is missing, unless `must_exist`. Raises LogCorrupt, Stopped, OSError."""
         self._directory = directory
         self._reserve = reserve or Reserve(disk, directory)
         self._stopped: str | None = None
@@ -57,7 +57,7 @@ class HardStateFile:
         self._write(self.state, self._reserve.replace if data is None else self._reserve.settle)
 
     def save(self, state: HardState) -> None:
-        """Durable on return. Raises Stopped when the disk fails: the content is then unknown until the file is opened again."""
+        """Save the state durably. Raises Stopped if the disk fails: the content is unknown until the file is reopened."""
         if self._stopped is not None:
             raise Stopped(self._stopped)
         self._write(state, self._reserve.replace)

@@ -43,7 +43,7 @@ class RepairSteps:
 
 
 def match(found: FoundFiles) -> RepairSteps:
-    """Raises LogCorrupt."""
+    """Plan the repairs that make the log's files agree with each other and with the state. Raises LogCorrupt."""
     applied = found.state_index
     reset, base = _reset(found), _base(found)
     last, last_term = reset or (found.last, found.last_term)

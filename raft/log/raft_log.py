@@ -184,7 +184,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         return self._hard_state.state.voted_for
 
     def save_vote(self, term: int, voted_for: str) -> None:
-        """Durable on return. Raises Stopped; ValueError for a lower term or a second vote."""
+        """Save the term and the vote durably. Raises Stopped; ValueError for a lower term or a second vote."""
         now = self._hard_state.state
         if term < now.term or (term == now.term and now.voted_for not in ("", voted_for)):
             raise ValueError(f"term {term} with a vote for {voted_for!r} would take back {now}")
@@ -211,7 +211,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def dirty(self) -> bool:
-        """There is something to `sync`."""
+        """Whether there is something to `sync`."""
         return self._last > self._wal.durable_index
 
     @property
@@ -234,7 +234,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def space_low(self) -> bool:
-        """See Wal.space_low: refuse operations that do not free space."""
+        """Whether there is no room for the next segment (Wal.space_low)."""
         return self._wal.space_low
 
     def reserve(self) -> None:
@@ -346,12 +346,12 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self._base.save(replace(self._base.value, pending=Installation(index, term, membership)))
 
     def cancel_reset(self) -> None:
-        """The state image was not installed and the old state stays. Raises Refused, Stopped."""
+        """Forget the pending installation of a state image; the old state stays. Raises Refused, Stopped."""
         if self._base.value.pending is not None:
             self._base.save(replace(self._base.value, pending=None))
 
     def reset(self, index: int, term: int, membership: Membership) -> None:
-        """The state image has replaced the state: the log continues after it. Durable on return.
+        """Make the log continue after a state image that has replaced the state. Durable on return.
 
         If the log has the image's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
         Raises Refused (call again: until then the log is unchanged, while the state is new) and Stopped.
@@ -408,7 +408,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         return _COMMAND_OF_KIND[entry.kind] + entry.payload, index, entry.term
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        """Like `append`: not durable before `sync`."""
+        """Append one of pysyncobj's commands. It is not durable before `sync`."""
         kind = _KIND_OF_COMMAND.get(command[0]) if command else None
         if kind is None:
             raise ValueError(f"no command of pysyncobj's that has a place in the log: {command[:16]!r}")
@@ -427,7 +427,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
         self.trim(self.base_index + entryTo)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Does nothing: after a crash the log may end before this index, so acknowledging up to it is wrong (hazard E9)."""
+        """Do nothing: after a crash the log may end before this index, so acknowledging up to it is wrong (hazard E9)."""
 
     def getRaftCommitIndex(self) -> int:
         """The base: the only index that is certainly committed without asking other nodes."""

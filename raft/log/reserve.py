@@ -26,7 +26,7 @@ class Reserve:
     """Owns the file of one directory, which the caller has locked."""
 
     def __init__(self, disk: Disk, directory: str) -> None:
-        """Raises nothing: without space, there is simply no reserve."""
+        """Allocate the reserve. Raises nothing: without space, there is simply no reserve."""
         self._disk = disk
         self._directory = directory
         self._path = os.path.join(directory, FILE_NAME)

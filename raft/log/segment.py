@@ -49,7 +49,7 @@ class SegmentHeader:
 
     @cached_property
     def tag(self) -> int:
-        """Opens this segment's records and seeds their CRC. Never 0, so zeros are never a record."""
+        """The number that begins this segment's records and seeds their CRC. Never 0, so zeros are never a record."""
         return crc32c(_IDENTITY.pack(self.owner, self.sequence, self.base)) or 1
 
     @property

@@ -62,7 +62,7 @@ class Spare(NamedTuple):
 
 class SparePool:
     def __init__(self, disk: Disk, directory: str, segment_bytes: int, housekeeper: Housekeeper, found: list[str]) -> None:
-        """`found` are the spare files of an earlier process: one is reused, the others are removed. Raises OSError."""
+        """Reuse one of the spare files that an earlier process has left (`found`), and remove the others. Raises OSError."""
         self._disk = disk
         self._directory = directory
         self._segment_bytes = segment_bytes
@@ -79,7 +79,7 @@ class SparePool:
 
     @property
     def short(self) -> bool:
-        """The last attempt to make a spare found no room."""
+        """Whether the last attempt to make a spare found no room."""
         return self._short and self._spare is None
 
     def prepare(self) -> None:

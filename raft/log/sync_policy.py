@@ -13,7 +13,7 @@ from typing import Protocol
 
 class SyncPolicy(Protocol):
     def inline(self, batch_bytes: int, *, idle: bool = False) -> bool:
-        """True if the next sync, of this many bytes, should run on the loop. `idle`: the loop expects no other work."""
+        """Whether the next sync, of this many bytes, should run on the loop. `idle`: the loop expects no other work."""
 
     def observe(self, seconds: float) -> None:
         """Record the duration of a sync, wherever it ran."""

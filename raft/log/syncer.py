@@ -20,7 +20,7 @@ Synced = Callable[[Exception | None], None]
 
 @dataclass(slots=True)
 class SyncCounters:
-    """For metrics; they only grow."""
+    """Counters of syncs, for metrics; they only grow."""
 
     inline: int = 0
     in_thread: int = 0
@@ -29,8 +29,7 @@ class SyncCounters:
 
 
 class Syncer:
-    """Create it on the event loop. The thread is our own, because an executor's futures cost as much as a sync on a fast
-    disk."""
+    """Runs a log's syncs. Create it on the event loop. It has its own thread: an executor costs as much as a fast sync."""
 
     def __init__(self, policy: SyncPolicy | None = None, clock: Callable[[], float] = time.perf_counter) -> None:
         """`clock`: seconds, to measure syncs."""

@@ -10,7 +10,7 @@ from bisect import bisect_right
 
 
 class TermIndex:
-    """Invariant: `_starts` and `_terms` both increase, and run `i` has the entries from `_starts[i]` to the next start."""
+    """The log's terms, as runs. `_starts` and `_terms` both increase; run `i` lasts from `_starts[i]` to the next start."""
 
     __slots__ = ("_starts", "_terms")
 
@@ -37,12 +37,12 @@ class TermIndex:
         return self._starts[bisect_right(self._starts, index) - 1]
 
     def truncate(self, index: int) -> None:
-        """The log ends with `index`."""
+        """Forget the terms of the entries after `index`."""
         keep = bisect_right(self._starts, index)
         del self._starts[keep:], self._terms[keep:]
 
     def trim(self, base_index: int) -> None:
-        """The log begins after `base_index`."""
+        """Forget the terms of the entries before `base_index`."""
         drop = bisect_right(self._starts, base_index) - 1
         del self._starts[:drop], self._terms[:drop]
         self._starts[0] = max(self._starts[0], base_index)

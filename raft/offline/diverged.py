@@ -29,7 +29,7 @@ def mark(disk: Disk, directory: str, reason: str) -> None:
 
 
 def require_unmarked(disk: Disk, directory: str) -> None:
-    """Raises LogCorrupt, OSError."""
+    """Raise LogCorrupt if the directory is marked as diverged, and OSError if the mark cannot be read."""
     reason = atomic_file.load(disk, directory, FILE_NAME, _SIZE_MAX)
     if reason is not None:
         text = reason.decode("utf-8", "replace")

@@ -44,7 +44,7 @@ class Circumstances:
 
 
 def judge(hello: Hello, here: Circumstances, book: PeerBook) -> PeerRefusal | None:
-    """None when the node may connect."""
+    """The refusal of a node that has sent this Hello; None if it may connect."""
     if hello.protocol != PROTOCOL:
         text = f"it speaks version {hello.protocol} of the peer protocol, this node {PROTOCOL}; run the same release on both"
         return PeerRefusal(Reason.PROTOCOL, text)
@@ -60,7 +60,7 @@ def judge(hello: Hello, here: Circumstances, book: PeerBook) -> PeerRefusal | No
 
 
 def belongs(name: str, incarnation: str, membership_index: int, membership: Membership) -> bool:
-    """True if a connected node would still be accepted under this membership."""
+    """Whether a connected node would still be accepted under this membership."""
     member = membership.get(name)
     if member is not None and member.incarnation == incarnation:
         return True

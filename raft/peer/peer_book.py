@@ -65,7 +65,7 @@ class PeerBook:
 
     @classmethod
     def open(cls, disk: Disk, directory: str, *, random: Callable[[int], bytes] = os.urandom) -> PeerBook:
-        """Counts this start; durable on return. Raises LogCorrupt, OSError."""
+        """Load the book, and count this start durably. Raises LogCorrupt, OSError."""
         data = atomic_file.load(disk, directory, FILE_NAME, _SIZE_MAX)
         start, peers = (0, {}) if data is None else _decode(data, os.path.join(directory, FILE_NAME))
         book = cls(disk, directory, start + 1, random(NONCE_SIZE), peers)
@@ -102,7 +102,7 @@ class PeerBook:
             self.save()
 
     def note_committed(self, name: str, term: int, index: int) -> None:
-        """Entry `index` of `term` is durable at `name` and committed. Cheap; saved some time later.
+        """Record that entry `index` of `term` is committed, and durable at `name`. Cheap; saved some time later.
 
         `term` is the entry's, not the leader's: the log of `name` may end right there.
         """

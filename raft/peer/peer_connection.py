@@ -67,7 +67,7 @@ class ConnectionOwner(Protocol):
     """The interface that a connection needs from its owner (peer_transport.py)."""
 
     def made(self, connection: PeerConnection) -> None:
-        """The socket is connected."""
+        """Called when the socket is connected."""
 
     def hello(self) -> Hello:
         """This node's current Hello."""
@@ -79,18 +79,18 @@ class ConnectionOwner(Protocol):
         """A number larger than all before."""
 
     def opened(self, connection: PeerConnection) -> None:
-        """Messages may be sent now."""
+        """Called when messages may be sent now."""
 
     def message(self, connection: PeerConnection, message: Message) -> None: ...
 
     def drained(self) -> None:
-        """All messages of one read from a socket have been passed on."""
+        """Called when all messages of one read from a socket have been passed on."""
 
     def refused(self, connection: PeerConnection, refusal: PeerRefusal) -> None:
-        """The other side refused this node."""
+        """Called when the other side has refused this node."""
 
     def lost(self, connection: PeerConnection) -> None:
-        """The connection has ended; `why` has the reason. Called exactly once for every connection that was made."""
+        """Called exactly once for every connection that was made, when it has ended; `why` has the reason."""
 
 
 class PeerConnection(asyncio.Protocol):
@@ -212,7 +212,7 @@ class PeerConnection(asyncio.Protocol):
         self._owner.drained()
 
     def eof_received(self) -> None:
-        """The default is what is wanted: what waits is sent, and the connection closed."""
+        """Let asyncio send what is queued and close the connection, as it does by default."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is None:
@@ -241,7 +241,7 @@ class PeerConnection(asyncio.Protocol):
             self.close(self.why)  # it may wait for us before it closes
 
     def _prove(self) -> bool:
-        """TLS is established: check the identity in the certificate."""
+        """Check the identity in the certificate once TLS is established, and greet the peer. False if it is refused."""
         assert self._tls is not None
         who = self._tls.principal()
         if who is None or who.kind != "node":
@@ -299,7 +299,7 @@ class PeerConnection(asyncio.Protocol):
         self._owner.opened(self)
 
     def _on_refusal(self, refusal: PeerRefusal) -> None:
-        """The other side ends the connection. When both refuse, both receive the reason."""
+        """Close the connection and report the other side's refusal. When both refuse, both receive the reason."""
         if self.state is not ConnectionState.LINGERING:
             self.close(f"it refused this node: {refusal.detail}")
         self._owner.refused(self, refusal)
@@ -323,7 +323,7 @@ class PeerConnection(asyncio.Protocol):
         self._half_close()
 
     def _half_close(self) -> None:
-        """The other side reads everything sent and closes; if it does not, we close a moment later."""
+        """Close the sending side, so that the peer reads everything and closes. If it does not, abort a moment later."""
         transport = self._transport
         if transport is None or transport.is_closing():
             return

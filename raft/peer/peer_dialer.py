@@ -52,7 +52,7 @@ class PeerDialer:
         self._task.cancel()
 
     async def stopped(self) -> None:
-        """After `stop`: the task is gone."""
+        """Wait until the task has ended, after `stop`."""
         await asyncio.gather(self._task, return_exceptions=True)
 
     async def _run(self) -> None:

@@ -72,7 +72,7 @@ class PeerLimits:
 
 @dataclass(slots=True)
 class PeerCounters:
-    """For metrics; they only grow."""
+    """Counters of the peer traffic, for metrics; they only grow."""
 
     messages_sent: int = 0
     messages_received: int = 0
@@ -94,7 +94,7 @@ class Consensus(Protocol):
     def disconnected(self, name: str) -> None: ...
     def receive(self, name: str, message: Message) -> None: ...
     def drained(self) -> None:
-        """All messages that a socket had ready were passed to `receive`."""
+        """Called when all messages that a socket had ready were passed to `receive`."""
 
 
 class PeerTransport:
@@ -159,8 +159,7 @@ class PeerTransport:
         return join_address(bound[0], bound[1])
 
     def send(self, name: str, message: Message) -> bool:
-        """True when the message was sent. False when it was dropped: no connection, or its queue is full. Raises WireError for
-        an invalid message."""
+        """Send a message. False if it was dropped: no connection, or a full queue. Raises WireError if it is invalid."""
         connection = self._open.get(name)
         if connection is None or not connection.send(self._encode(message)):
             self.counters.messages_dropped += 1
@@ -188,7 +187,7 @@ class PeerTransport:
         self._introduced = {name: at for name, at in {**self._introduced, **peers}.items() if name in membership}
 
     def reconcile(self) -> None:
-        """The membership has changed: dial new members, disconnect removed ones."""
+        """Dial new members and disconnect removed ones, after a change of the membership."""
         membership = self._consensus.acquaintances()
         wanted = self._others(membership)
         for name in self._dialers.keys() - wanted:
@@ -238,8 +237,8 @@ class PeerTransport:
         return {member.name for member in membership.members} - {self._name}
 
     async def _stop_listening(self) -> None:
-        """asyncio gives an accepted socket its transport one iteration later, and its protocol after another. If the server is
-        closed by then, nobody closes the socket."""
+        """Close the server once accepted sockets are set up. asyncio gives each its transport one iteration later, and its
+        protocol after another. If the server is closed by then, nobody closes the socket."""
         server, self._server = self._server, None
         if server is None:
             return
@@ -293,7 +292,7 @@ class PeerTransport:
             outcome.set_result(None)
 
     def _gone(self, name: str) -> None:
-        """The connection in use has ended: nothing more is sent or received on it."""
+        """Forget a peer's connection that has ended, and tell its dialer and the consensus."""
         connection = self._open.pop(name)
         if self._closing:
             return
@@ -323,9 +322,7 @@ class PeerTransport:
         )
 
     def made(self, connection: PeerConnection) -> None:
-        """When there are too many unidentified connections, drop the oldest: an honest peer needs milliseconds, others may wait
-        forever.
-        """
+        """Register a connection. If too many are unidentified, drop the oldest: an honest peer needs only milliseconds."""
         self._all.add(connection)
         self._none_left.clear()
         if self._closing:
@@ -429,7 +426,7 @@ class PeerTransport:
     # -- encoding ----------------------------------------------------------------------------------------------------------
 
     def _encode(self, message: Message) -> bytes:
-        """Keeps the bytes of the last Append: the same entries go to every follower."""
+        """Encode a message. The last Append's bytes are cached, because the same entries go to every follower."""
         if not isinstance(message, m.Append) or not message.entries:
             return encode(message)
         if self._kept is not None and self._kept[0] == message:
@@ -440,7 +437,7 @@ class PeerTransport:
 
 
 def split_address(address: str) -> tuple[str, int]:
-    """host:port or [host]:port. Raises ValueError."""
+    """Split host:port or [host]:port. Raises ValueError."""
     host, colon, port = address.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or int(port) > 65535:
         raise ValueError(f"{address[:64]!r} is no host:port")
@@ -452,7 +449,7 @@ def join_address(host: str, port: int) -> str:
 
 
 def _rank(connection: PeerConnection) -> tuple[int, int]:
-    """The connection with the larger rank stays: the later start, then the later handshake."""
+    """The key that decides which of two connections stays: the later start wins, then the later handshake."""
     assert connection.hello is not None
     return connection.hello.start, connection.serial
 

@@ -319,7 +319,7 @@ def _within(row: _Row, name: str, bound: _Bound, value: Any) -> Any:
 
 
 def _check_append(append: m.Append) -> None:
-    """What is true of every log: terms never fall, none is newer than the leader's, kinds are known, payloads fit a record."""
+    """Check what holds for every log: terms never fall or exceed the leader's, kinds are known, payloads fit a record."""
     last, last_term = append.prev_index, append.prev_term or 1
     if len(append.entries) > ENTRIES_MAX:
         raise WireError(f"append: {len(append.entries)} entries; the limit is {ENTRIES_MAX}")

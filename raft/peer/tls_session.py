@@ -45,11 +45,11 @@ class TlsSession:
         self.ended = False  # the other side said goodbye: nothing more comes
 
     def start(self) -> None:
-        """The side that connects speaks first."""
+        """Begin the handshake, on the side that connects."""
         self._handshake()
 
     def receive(self, data: bytes) -> bytes:
-        """The plaintext in it. `take` may have something to send afterwards. Raises TlsFailed."""
+        """Decrypt received bytes. `take` may have something to send afterwards. Raises TlsFailed."""
         self._incoming.write(data)
         if not self.established and not self._handshake():
             return b""
@@ -68,7 +68,7 @@ class TlsSession:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def send(self, data: bytes) -> bytes:
-        """The ciphertext. Raises TlsFailed."""
+        """Encrypt bytes, and return what is to be sent. Raises TlsFailed."""
         view = memoryview(data)
         try:
             while view:
