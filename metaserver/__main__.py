@@ -60,7 +60,7 @@ def parse(argv: Sequence[str] | None) -> tuple[ServerConfig, int | None]:
 
 
 def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | None:
-    """All three or none. Raises ServerError."""
+    """The TLS files, or None if none is given. Raises ServerError if only some are."""
     if ca and cert and key:
         from keelfs.tls.contexts import TlsFiles
 

@@ -32,10 +32,10 @@ class VolumeObjects(Protocol):
         object that does not exist."""
 
     async def sign(self, blocks: Sequence[Block], *, writing: bool, stored_bytes: int = 0) -> list[pb.BlockUrls]:
-        """URLs to read the blocks and, for `writing`, to create objects of `stored_bytes` each (0: plain ones)."""
+        """Sign URLs to read the blocks and, for `writing`, to create objects of `stored_bytes` each (0: plain ones)."""
 
     async def read(self, block: Block, start: int, length: int) -> bytes:
-        """Verified bytes of a block."""
+        """Read and verify a range of a block."""
 
     async def inline(self, stored: bytes) -> bytes:
         """The bytes of an inline slice, which may be stored encrypted."""
@@ -52,11 +52,11 @@ class Buckets(Protocol):
         """Check that this server has keys for the store, and that the store enforces the limits of a URL."""
 
     def of_volume(self, name: str, settings_json: str, cluster: str) -> VolumeObjects:
-        """`cluster`: the id of the cluster that owns the data."""
+        """The objects of a volume. `cluster` is the id of the cluster that owns the data."""
 
 
 def required(buckets: Buckets | None) -> Buckets:
-    """Raises FsError if the server was started without any."""
+    """Return `buckets`, or raise FsError if the server was started without any."""
     if buckets is None:
         raise FsError(errno.EIO, "this server cannot use object stores; start it with `keelfs server`")
     return buckets

@@ -35,7 +35,7 @@ class ChildProcess:
         return said.splitlines()[-1] if said else "?"
 
     async def wait(self) -> int:
-        """Its exit code."""
+        """Wait for the process to end, and return its exit code."""
         if self._process.returncode is None:
             loop, ended = asyncio.get_running_loop(), asyncio.Event()
             pidfd = pidfd_open(self._process.pid)
@@ -66,7 +66,7 @@ async def running(
 
 
 def _start(command: Sequence[str], env: Mapping[str, str] | None, pipe: int | None) -> subprocess.Popen[bytes]:
-    """Takes a millisecond or two, during which nothing else runs."""
+    """Start a child process. This takes a millisecond or two, during which nothing else runs."""
     return subprocess.Popen(command, bufsize=0, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe)
 
 

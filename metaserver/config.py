@@ -32,9 +32,8 @@ class ServerError(MetaserverError):
 
 @dataclass(frozen=True, slots=True)
 class ServerConfig:
-    """`listen` serves clients, `admin` the administration, `peer_listen` the other nodes of a cluster (None: a single node);
-    all are host:port, port 0 picks a free one. The `advertise_*` addresses are what others are told instead, where they differ.
-    """
+    """A server's settings. `listen` serves clients, `admin` the administration, `peer_listen` other nodes (None: a single
+    node); all are host:port, port 0 picks a free one. Others are told the `advertise_*` addresses instead, if set."""
 
     data_dir: Path
     listen: str = "127.0.0.1:7420"
@@ -102,7 +101,7 @@ class ServerConfig:
 
 
 def split_address(name: str, address: str) -> tuple[str, int]:
-    """host:port or [v6]:port into its parts."""
+    """Split host:port or [v6]:port into its parts."""
     host, colon, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:

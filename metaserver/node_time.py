@@ -25,7 +25,7 @@ DOUBT_NS: Final = 3600 * 10**9
 
 
 class NodeTime:
-    """All times are nanoseconds since the epoch. `logged_ns`: the steady time of the last applied entry; 0 before the first."""
+    """A node's clocks, in nanoseconds since the epoch. `logged_ns`: the steady time of the last applied entry, or 0."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class NodeTime:
         return self._wall_ns
 
     def continue_from(self, wall_ns: int) -> None:
-        """This node was elected, and the last entry has this time of day. If its own clock differs much, that is a jump."""
+        """Continue from the last entry's time of day, after an election. If the own clock differs much, that is a jump."""
         now_ns, self._wall_ns = self._watch_clock(), wall_ns
         theirs_ns = wall_ns + self.steady_ns() - self._logged_ns() - now_ns
         if now_ns >= self._doubt_ends_ns and abs(theirs_ns - self._ahead_ns) > JUMP_NS:
@@ -81,7 +81,7 @@ class NodeTime:
             await asyncio.sleep(1.0)
 
     def jump_s(self) -> int:
-        """By how much the clock has last jumped ahead, or back if negative; 0 if it has not within DOUBT_NS."""
+        """The seconds by which the clock last jumped ahead, or back if negative; 0 if it has not within DOUBT_NS."""
         self._watch_clock()
         return round(self._jump_ns / 1e9)
 

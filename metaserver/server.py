@@ -419,7 +419,7 @@ class Server:
         raise await asyncio.shield(self._replicator.failed)
 
     async def _watch_certificates(self) -> None:
-        """The peer port and the client streams have their own checks."""
+        """Review the certificates of admin connections regularly. The peer port and client streams have their own checks."""
         trust = self.policy.trust
         while self.config.tls is not None:
             trust.refresh()

@@ -49,7 +49,7 @@ class SettingsError(AdminError):
 
 
 def check_volume_name(name: str) -> str:
-    """A name is part of every object's key, so it is kept simple."""
+    """Validate and return a volume's name. It is part of every object's key, so it is kept simple."""
     if not VOLUME_NAME.fullmatch(name):
         raise SettingsError(
             f"{name[:80]!r} is not a volume name: 1 to 63 letters, digits, '.', '_' and '-', the first a letter or digit"
@@ -58,7 +58,7 @@ def check_volume_name(name: str) -> str:
 
 
 def check_store(value: Any) -> str:
-    """A store's URL. Raises SettingsError."""
+    """Validate and return a store's URL. Raises SettingsError."""
     if not isinstance(value, str) or not value:
         raise SettingsError("store is missing: file:///path or s3://bucket/prefix")
     if len(value) > STORE_URL_MAX:
@@ -230,7 +230,7 @@ def encodings_in(settings_json: str) -> frozenset[str]:
 
 
 def without_keys(settings_json: str) -> str:
-    """For logs. With a leaked volume key, the wrapped data keys in an old log would outlast a rotation."""
+    """Redact the wrapped data keys, for logs: with a leaked volume key, those in an old log would outlast a rotation."""
     return re.sub(r'"[0-9a-f]{80}"', '"..."', settings_json)
 
 

@@ -34,7 +34,7 @@ class Token:
         return f"{self.limit.name}/{self.label}"
 
     def limit_in(self, volume: str) -> Grant:
-        """In its own volume, a token never reaches beyond its directory."""
+        """The token's limit in a volume. In its own volume, a token never reaches beyond its directory."""
         if self.limit.volume not in (volume, ALL_VOLUMES) and (volume in self.attached or ALL_VOLUMES in self.attached):
             return replace(self.limit, volume=volume, path=b"")
         return self.limit
@@ -42,7 +42,7 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class RemoteCaller:
-    """`identity` is the name in the certificate, NAME/LABEL for a token, and empty for a client without either."""
+    """Who is calling. `identity` is the name in the certificate, NAME/LABEL for a token, and empty without either."""
 
     identity: str
     address: str = ""  # its IP address

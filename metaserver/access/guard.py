@@ -51,7 +51,7 @@ class Forbidden(FsError):
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """For one stream of `session`."""
+    """Checks the requests of one stream of `session` against its grant."""
 
     txn: WithSnapshots
     grant: Grant
@@ -128,7 +128,7 @@ class Guard:
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
 
     def _hidden(self, inode: Inode) -> FsError:
-        """Honest mounts ask for files that were just removed, so that does not count as a refusal."""
+        """The error for a hidden inode. A removed one counts as no refusal, because honest mounts ask for those too."""
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
         return error if is_removed else Forbidden(error.errno, error.detail)
@@ -204,7 +204,7 @@ def _may_overwrite(inode: Inode, flags: int) -> bool:
 
 
 def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
-    """As in xattr(7): `trusted` is for root, and `system` and `security` are for everybody."""
+    """Check a read of an attribute as in xattr(7): `trusted` is for root, `system` and `security` are for everybody."""
     if m.name.startswith(b"trusted.") and guard.excludes_root:
         raise FsError(errno.ENODATA, "the attribute does not exist")
     if guard.excludes_root and not m.name.startswith((b"system.", b"security.")):
@@ -212,7 +212,7 @@ def _getxattr(guard: Guard, m: pb.GetXattr) -> None:
 
 
 def _link(guard: Guard, m: pb.Link) -> None:
-    """A file that is only open must not get a name inside again. The core decides about orphans."""
+    """Check a link: a file that is only open must not get a name inside again. The core decides about orphans."""
     inode = guard.require(m.ino)
     if inode is None:
         return
@@ -223,7 +223,7 @@ def _link(guard: Guard, m: pb.Link) -> None:
 
 
 def _rename(guard: Guard, m: pb.Rename) -> None:
-    """The source is inside, or is one of the grant's own entries of the trash."""
+    """Check that a rename's source is inside the grant, or is one of the grant's own entries of the trash."""
     if guard.subtree.may_enter(m.parent):
         return
     is_plain = m.flags == RENAME_NOREPLACE and 0 < len(m.name) <= NAME_MAX
@@ -276,7 +276,7 @@ def _create_files(guard: Guard, m: pb.CreateFiles) -> None:
 
 
 def _only_read_write(guard: Guard, _: object) -> None:
-    """Programs fall back to write(2) after this error."""
+    """Refuse an append-only grant with EOPNOTSUPP, after which programs fall back to write(2)."""
     if guard.grant.mode is Mode.APPEND_ONLY:
         raise FsError(errno.EOPNOTSUPP, "the grant is append-only")
 
@@ -288,7 +288,7 @@ def _copy_range(guard: Guard, m: pb.CopyRange) -> None:
 
 
 def _set_lock(guard: Guard, m: pb.SetLock) -> None:
-    """A session can always release its locks."""
+    """Check a lock request. A session can always release its locks."""
     if m.type != F_UNLCK:
         guard.require(m.ino, READ, WRITE)
     elif not guard.txn.may_be_live(m.ino):
@@ -298,7 +298,7 @@ def _set_lock(guard: Guard, m: pb.SetLock) -> None:
 
 
 def _note_reads(guard: Guard, m: pb.NoteReads) -> None:
-    """Files that take too long to check keep their old atime."""
+    """Remove the files that the session may not read from the request, and those that take too long to check."""
     found, limit = footprint.find_all(guard.txn, m.inodes[: wire.READS_MAX]), guard.subtree.work + REACH
     m.inodes[:] = [one.ino for one in found if guard.subtree.work <= limit and guard.may_read(one)]
 
@@ -308,8 +308,8 @@ def _probe_store(guard: Guard, m: pb.ProbeStore) -> None:
 
 
 def _compact_chunk(guard: Guard, m: pb.CompactChunk) -> None:
-    """Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any other write. Where
-    only appends are allowed, it needs a proof."""
+    """Check a compaction. Whoever may write must be able to make room in a chunk. With `fills`, the operation shows like any
+    other write. Where only appends are allowed, it needs a proof."""
     if m.proof:
         guard.require(m.ino, WRITE)
         if len(m.pos) + len(m.len) > 2 * wire.PLACES_MAX or not hmac.compare_digest(m.proof, guard.proof(m)):
@@ -332,7 +332,7 @@ def _repack(guard: Guard, m: pb.Repack) -> None:
 
 
 def _rewrite(guard: Guard, ino: int) -> None:
-    """The server cannot tell whether a compaction keeps the bytes, and it clears no set-id bits. So only an owner may do it."""
+    """Allow only an owner to compact a file: the server cannot tell whether the bytes stay, and clears no set-id bits."""
     inode = guard.require(ino)
     if inode is not None and guard.excludes_root:
         require_free(inode)
@@ -379,7 +379,7 @@ def _masks(may: May) -> tuple[int, ...]:
 
 
 def _rule(kind: str) -> RequestRule:
-    """Raises TypeError if nothing would check one of the request's inodes."""
+    """Build the rule for a kind of request. Raises TypeError if nothing would check one of its inodes."""
     facts = REQUESTS[kind]
     inodes = {use.field: _masks(use.may) for use in facts.uses if use.may is not May.DEPENDS}
     if len(inodes) < len(facts.uses) and kind not in _MORE:

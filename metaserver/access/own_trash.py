@@ -27,7 +27,7 @@ _WAY_MAX: Final = DEPTH_MAX + 1
 
 
 class OwnTrash:
-    """Valid for one state. `subtree` None: the whole volume. `steps`: the directories read so far."""
+    """A grant's own entries of the trash, in one state. `subtree` None: the whole volume. `steps`: the directories read."""
 
     def __init__(self, txn: ReadTxn, subtree: Subtree | None) -> None:
         self._txn = txn

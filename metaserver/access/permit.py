@@ -13,7 +13,7 @@ from keelfs.metaserver.access.subtree import Subtree
 
 @dataclass(frozen=True)
 class Permit:
-    """`volume` and `path` are what the caller has mounted. `grant` includes the limits of its token or mirror."""
+    """A grant as it applies to a mount of `volume` and `path`. `grant` includes the limits of the token or mirror."""
 
     caller: RemoteCaller
     volume: str
@@ -23,5 +23,5 @@ class Permit:
 
     @cached_property
     def expires_s(self) -> float:
-        """When the credential or the grant expires, since the epoch."""
+        """The time at which the credential or the grant expires, in seconds since the epoch."""
         return min(self.caller.expires_s or math.inf, self.grant.expires_s or math.inf)

@@ -48,8 +48,8 @@ class DeniedToken(Denied):
 
 
 class Policy:
-    """For the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds since the epoch.
-    `later_clock`: the same, but after a jump of the clock it has the later of the two times (node_time.py)."""
+    """Finds the grants of callers, for the life of a server. `own_nodes`: the names of this cluster's nodes. `clock`: seconds
+    since the epoch. `later_clock`: the same, but after a jump it has the later of the two times (node_time.py)."""
 
     def __init__(
         self,
@@ -121,7 +121,7 @@ class Policy:
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
 
     def _require_issuer(self, caller: RemoteCaller) -> None:
-        """The issuer's source addresses apply too. Otherwise a stolen key would work from anywhere, through a token."""
+        """Raise Denied unless the issuer is an administrator at this address. Otherwise a stolen key would work anywhere."""
         if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
             raise Denied(
                 f"{caller.issuer} has issued this token for {caller.name}, but is not an administrator at the address "
@@ -173,7 +173,7 @@ def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant |
 
 
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
-    """Invariant A4. Raises Denied."""
+    """Narrow a grant to a token's limit (invariant A4). Raises Denied."""
     if not limit.covers(volume, path):
         advice = "mount that directory, or one below it"
         if limit.volume != volume:

@@ -47,8 +47,8 @@ def _is_removed(txn: ReadTxn, directory: int) -> bool:
 
 
 class Subtree:
-    """`top` is the grant's directory. `generation` must return a new number after any directory of the volume was moved,
-    removed or given other permissions. Without it, the object is valid for one state only."""
+    """What a grant on the directory `top` shows. `generation` must return a new number after any directory of the volume was
+    moved, removed or given other permissions. Without it, the object is valid for one state only."""
 
     def __init__(self, txn: ReadTxn, grant: Grant, top: Inode, generation: Callable[[], int] = int) -> None:
         self._txn = txn

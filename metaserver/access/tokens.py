@@ -129,7 +129,7 @@ def verify(text: str, authorities: frozenset[bytes], address: str, now_s: float,
 
 
 def verify_login(text: str, authorities: frozenset[bytes], address: str, now_s: float) -> RemoteCaller:
-    """The same for a login."""
+    """Verify a login, and return the caller that it stands for."""
     issuer, claims, expires_s, chain = _open(_LOGIN, text)
     bearer = RemoteCaller(f"{issuer}/{_LOGIN_LABEL}", address, expires_s, looks_only=not claims["actions"])
     return _verified(_LOGIN, bearer, claims["nbf"], chain, authorities, now_s)

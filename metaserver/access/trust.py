@@ -17,7 +17,7 @@ _log = get_logger(__name__)
 
 
 class Trust:
-    """`files`: None without TLS. `clock`: seconds since the epoch."""
+    """The CAs that this node trusts. `files`: None without TLS. `clock`: seconds since the epoch."""
 
     def __init__(self, files: TlsFiles | None = None, clock: Callable[[], float] = time.time) -> None:
         self._files = files
@@ -41,7 +41,7 @@ class Trust:
         return self.standing.trusted if self.standing is not None else frozenset()
 
     def accepts(self, certificate: Verified | None) -> bool:
-        """False if the certificate has expired, or its CA is no longer trusted."""
+        """Whether the certificate, if any, is unexpired and its CA is still trusted."""
         if certificate is None or self._holds(certificate):
             return True
         self.refresh()  # its CA may have been added within the last second

@@ -25,14 +25,14 @@ _LEVELS_MAX: Final = 64
 
 
 class KubernetesMark(NamedTuple):
-    """What is unknown is ""."""
+    """The names of a claim in Kubernetes. What is unknown is ""."""
 
     persistent_volume: str = ""
     claim: str = ""  # NAMESPACE/NAME
 
 
 def marked(txn: ReadTxn, directory: int) -> KubernetesMark:
-    """Of the top directory of a claim; empty for any other."""
+    """The Kubernetes mark on the top directory of a claim; empty for any other directory."""
 
     def read(name: bytes) -> str:
         value = txn.get(keys.xattr(directory, name)) or b""
@@ -42,7 +42,7 @@ def marked(txn: ReadTxn, directory: int) -> KubernetesMark:
 
 
 def containing(txn: ReadTxn, directory: int) -> KubernetesMark:
-    """The same for any directory of a claim. Claims do not nest, so a mark inside one is a copy."""
+    """The mark of the claim that contains a directory. Claims do not nest, so a mark inside one is a copy."""
     found = KubernetesMark()
     with contextlib.suppress(CorruptState):  # it is gone, or damaged
         for ino, _ in islice(quotas.above(txn, directory), _LEVELS_MAX):

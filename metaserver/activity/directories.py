@@ -29,7 +29,7 @@ _SAMPLES_MAX: Final = 4096  # in a slot; the sampler gives fewer
 
 
 class Hot(NamedTuple):
-    """`changes` is an estimate for the window. `mounts`: how many sessions were seen making them."""
+    """A busy directory. `changes` is an estimate for the window. `mounts`: how many sessions were seen making them."""
 
     volume: int
     ino: int
@@ -57,7 +57,7 @@ class _Followed(NamedTuple):
 
 
 def account(txn: ReadTxn, ino: int) -> KeptAccount | None:
-    """None if the directory is gone or damaged."""
+    """The directory's account; None if it is gone or damaged."""
     with contextlib.suppress(CorruptState):
         if (value := txn.get(keys.tree(ino))) is not None:
             return codec.decode_account(value)
@@ -69,7 +69,7 @@ def _reading(held: KeptAccount) -> tuple[int, int]:
 
 
 class Directories:
-    """For one leadership. The window has `slots` slots; `turn` begins the next one."""
+    """Samples the changes of directories during one leadership. The window has `slots` slots; `turn` begins the next."""
 
     def __init__(self, txn: ReadTxn, slots: int, draw: Callable[[], float]) -> None:
         self._txn = txn
@@ -122,7 +122,7 @@ class Directories:
         self._counts = +self._counts
 
     async def hot(self, volume: int) -> list[Hot]:
-        """Most changes first. `volume` 0: in all volumes."""
+        """The directories that were changed lately, most changes first. `volume` 0: in all volumes."""
         changes: Counter[tuple[int, int]] = Counter()
         sessions: defaultdict[int, set[int]] = defaultdict(set)
         async for (of, ino, session), count in paced([one for slot in self._changes for one in slot.items()]):

@@ -126,7 +126,7 @@ def _sound_blocks(data: bytes) -> Iterator[tuple[_Key, bytes]]:
 
 
 class UsageHistory:
-    """Call `load`, run `run` as a task, and call `save` after it has ended. Samples are kept in steady time."""
+    """Usage samples in steady time. Call `load`, run `run` as a task, and call `save` after it has ended."""
 
     def __init__(self, txn: ReadTxn, directory: Path, time: NodeTime) -> None:
         self._txn = txn
@@ -171,7 +171,7 @@ class UsageHistory:
         return self._packed.get(key, b"")
 
     def samples(self, volume: Volume) -> list[UsageSample]:
-        """Oldest first. The last one is taken now. With times of day."""
+        """The volume's usage samples with times of day, oldest first. The last one is taken now."""
         shift_s = self._time.shift_s()
         return [one._replace(time_s=one.time_s + shift_s) for one in unpacked(self._note(volume))]
 

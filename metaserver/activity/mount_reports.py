@@ -117,7 +117,7 @@ def mean_s(count: float, sum_s: float) -> float:
 
 
 def without_locks(by_operation: dict[str, Durations]) -> Iterable[Durations]:
-    """A lock waits for other programs, which says nothing about the mount's speed."""
+    """The durations without those of locks, which wait for other programs and say nothing about the mount's speed."""
     return (one for operation, one in by_operation.items() if operation != "lock")
 
 
@@ -131,7 +131,7 @@ def gist(raw: bytes) -> int:
 
 
 class MountReports:
-    """Of one session at one leader. Times are monotonic seconds."""
+    """The reports of one session at one leader. Times are monotonic seconds."""
 
     __slots__ = ("_began_s", "_marks", "_newest", "_recent", "_skipped", "is_new", "moment", "set_aside")
 
@@ -158,7 +158,7 @@ class MountReports:
             self._skipped = _KeptReport(now_s, raw, _NO_SUMS)
 
     def take(self, raw: bytes, now_s: float) -> Tally | None:
-        """Returns what has happened since the last report, or None if this is not a valid report."""
+        """Record a report, and return what has happened since the last one; None if the report is not valid."""
         if len(raw) > REPORT_BYTES_MAX:
             return None
         try:
@@ -195,11 +195,11 @@ class MountReports:
         return _KeptReport(now_s, raw, _NO_SUMS)
 
     def recent(self, now_s: float) -> TallySummary:
-        """Of the window that ends with the newest report. Nothing if that is old."""
+        """The sums of the window that ends with the newest report; zeros if that report is old."""
         return self._recent if self._newest is not None and now_s - self._newest.at_s < 2 * WINDOW_S else _NO_SUMS
 
     def recent_tally(self, now_s: float) -> Tally:
-        """The same in detail. This takes about 0.1 ms."""
+        """The full tally of the window that `recent` sums up. This takes about 0.1 ms."""
         if self._newest is None or self.recent(now_s) is _NO_SUMS:
             return Tally()
         newest, oldest = decoding.decode(MountReport, self._newest.raw), decoding.decode(MountReport, self._marks[0].raw)

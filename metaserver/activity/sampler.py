@@ -13,10 +13,8 @@ _STEP: Final = 12
 
 
 class Sampler:
-    """Call `restart` every PERIOD_S. A steady stream gives about RUN samples in a period, and a sudden 100,000 events give 175.
-
-    `draw` returns random numbers from 0 to 1. With fixed gaps, a program that alternates two operations would show only one.
-    """
+    """Samples events: about RUN in a steady period, and 175 of a sudden 100,000. Call `restart` every PERIOD_S. `draw` returns
+    random numbers from 0 to 1. With fixed gaps, a program that alternates two operations would show only one."""
 
     def __init__(self, draw: Callable[[], float]) -> None:
         self._draw = draw

@@ -19,7 +19,7 @@ OTHER: Final = "_other"
 
 @dataclass(slots=True)
 class NodeTotals:
-    """`requests`: of the leader, by operation. `mounts`: what they have reported, by the label of their volume."""
+    """A node's counters. `requests`: the leader's, by operation. `mounts`: their reports, by the label of their volume."""
 
     requests: defaultdict[str, Durations] = field(default_factory=lambda: defaultdict(Durations))
     mounts: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))

@@ -13,7 +13,7 @@ from keelfs.core.txn import ReadTxn
 
 
 class VolumeUsage(NamedTuple):
-    """`used` counts against the capacity, as in df(1). `trash` is the rest: the trash, and trees that are being deleted."""
+    """A volume's usage. `used` counts against the capacity, as in df(1). `trash`: the trash, and trees being deleted."""
 
     used: Usage
     trash: Usage

@@ -46,7 +46,7 @@ _ENTRIES_MAX: Final = 100_000  # read to find names; a directory far down in a l
 
 
 def _slowness_s(it: Seen) -> float:
-    """A mount whose requests hang has no finished ones to judge it by."""
+    """A mount's mean latency, or its longest wait: if its requests hang, it has no finished ones to judge it by."""
     longest_s = it.moment.longest_wait_ms / 1000
     return max(mean_s(it.recent.operations, it.recent.operations_s), longest_s if longest_s >= 1 else 0.0)
 
@@ -171,7 +171,7 @@ class ActivityService(AdminPortService, activity_pb2_grpc.ActivityServicer):
             row.path = paths.get(row.ino, b"")
 
     async def _limit_hints(self, leader_state: LeaderState, volume: int, *, shows_names: bool) -> list[pb.Hint]:
-        """About the fullest few volumes, and the fullest few quotas."""
+        """The hints about the few fullest volumes and quotas."""
         volumes = [one for one in reads.volumes(self._txn) if volume in (ALL, one.id) and one.is_live]
         capacities, quotas = [], []
         async for one in paced(volumes):

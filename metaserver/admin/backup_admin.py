@@ -136,7 +136,7 @@ def _told(settings: BackupSettings | None) -> admin_pb2.BackupSettings:
 
 
 def _continued_or_created(before: BackupSettings | None, new: BackupSettings) -> BackupSettings:
-    """The store may be the present one under another address."""
+    """Create a new archive and return its settings, unless the store has the present archive under another address."""
     with contextlib.closing(open_store(new.store, create=False)) as store:
         store.probe()
         if before is not None and before.secret == new.secret and Archive(store, before.archive, before.secret).exists():

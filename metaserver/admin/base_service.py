@@ -56,7 +56,7 @@ _CODES: Final = {
 
 
 def not_leader(leader: str) -> AdminError:
-    """The call is the leader's to answer; `leader` is its admin address, "" when it is not known."""
+    """The error for a call that only the leader can answer. `leader` is its admin address, "" if that is not known."""
     where = f"the leader is at {leader}" if leader else "there is no leader now, as far as this node knows"
     return AdminError(errno.EAGAIN, "not-leader", f"this node does not lead the cluster; {where}")
 
@@ -104,7 +104,7 @@ class AdminPortService:
         return found
 
     def _find(self, name: str, *, frozen: bool = False) -> Volume:
-        """`frozen`: also while a move has paused it."""
+        """The volume with this name, or an AdminError. With `frozen`, also while a move has paused it."""
         if home := referrals.other_home(self._resources, name):
             raise referrals.for_call(self._resources, home)
         if (move := moves.by_name(self._txn, name)).is_away or (move.is_frozen and not frozen):
@@ -175,7 +175,7 @@ async def abort(error: Exception, service: AdminPortService, context: grpc.aio.S
 
 
 def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[Any, Any, Any], Awaitable[Any]]:
-    """Decorator for a unary call: converts exceptions to a status with trailers."""
+    """Decorate a unary call, so that its exceptions become a status with trailers."""
 
     @functools.wraps(method)
     async def answer(self: AdminPortService, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
@@ -189,7 +189,7 @@ def answering(method: Callable[[Any, Any, Any], Awaitable[Any]]) -> Callable[[An
 
 
 def streaming(method: Callable[[Any, Any, Any], AsyncGenerator[Any, None]]) -> Callable[[Any, Any, Any], AsyncIterator[Any]]:
-    """The same for a call that returns a stream."""
+    """Decorate a streaming call, so that its exceptions become a status with trailers."""
 
     @functools.wraps(method)
     async def answer(self: AdminPortService, request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Any]:

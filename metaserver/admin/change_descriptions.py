@@ -198,7 +198,7 @@ def _op_of(item: raft_pb2.Item) -> tuple[str, Any]:
 
 
 def _parts(batch: meta_pb2.CreateFiles) -> Iterator[_Part]:
-    """Each file has a `setattr` only if the batch shows that a program has set something."""
+    """Yield the single operations of a batch. A file has a `setattr` only if a program has evidently set something."""
     for file in batch.files:
         ino, cred = file.ino, batch.cred
         create = meta_pb2.Create(

@@ -150,7 +150,7 @@ class ClusterAdmin(AdminPortService):
         return await self._finalize(call)
 
     async def _finalize_if_new(self, call: Call) -> None:
-        """Before a cluster's first volume: there is nothing yet to take back to an older release."""
+        """Finalize the format before a cluster's first volume: there is nothing yet to take back to an older release."""
         if self._txn.get(keys.FORMAT) is None:
             with contextlib.suppress(AdminError):  # `keelfs status` says when to finalize
                 await self._finalize(call)

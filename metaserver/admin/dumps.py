@@ -49,7 +49,7 @@ _OWN: Final = ("uuid", "prefix", "origins", "far_store", "store_since", "slices_
 
 
 class _Failed(Exception):
-    """With the last line that the process wrote to stderr."""
+    """A child process has failed. The text is the last line that it wrote to stderr."""
 
 
 class Dumps:
@@ -89,7 +89,7 @@ class Dumps:
             self._running -= 1
 
     async def slices_in_use(self, *, copies: bool) -> AsyncGenerator[admin_pb2.SlicesInUsePiece, None]:
-        """As of now or a little later. Raises AdminError."""
+        """Yield the slices that are in use now or a little later, in pieces. Raises AdminError."""
         buffer, head = bytearray(), slices_in_use.LENGTH_BYTES
         try:
             async with self._listing, contextlib.AsyncExitStack() as stack:

@@ -52,7 +52,7 @@ _ADDRESS_MAX: Final = 64
 
 
 class Gate(AdminPortService, grpc.aio.ServerInterceptor):
-    """`connections`: by gRPC's name of the peer. The admin port keeps them."""
+    """Authorizes admin calls. The admin port keeps `connections` up to date, by gRPC's name of the peer."""
 
     def __init__(self, resources: ServerResources, leadership: Leadership) -> None:
         super().__init__(resources, leadership)
@@ -96,7 +96,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
 
     @contextlib.asynccontextmanager
     async def _admitted(self, method: str, request: Any, context: Any, *, streams: bool) -> AsyncIterator[Call]:
-        """Aborts the call if the gate or its handler refuses it."""
+        """Authorize a call and run it in this context. Abort it if the gate or its handler refuses it."""
         connection = self.connections.get(context.peer())
         if connection is None:
             await abort(AdminError(errno.EAGAIN, "unavailable", "the connection is closed"), self, context)
@@ -148,7 +148,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
                 raise referrals.for_call(self._resources, move.group)
 
     def _visitor(self, dashboard: RemoteCaller, address: str, login: str) -> RemoteCaller:
-        """Raises Denied, AdminError."""
+        """The visitor for whom the dashboard makes a call. Raises Denied, AdminError."""
         if dashboard.insecure:
             return replace(dashboard, address=address, dashboard=dashboard)
         self.require_ready()
@@ -175,7 +175,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         ending.callback(self._running.subtract, [caller.name])
 
     async def _authorize(self, method: str, caller: RemoteCaller, request: object) -> tuple[Grant, ...]:
-        """Raises Denied, or AdminError if this node cannot tell."""
+        """The grants under which a call runs. Raises Denied, or AdminError if this node cannot tell."""
         with contextlib.suppress(Denied):
             grants = authorize(method, caller.name, self._policy.grants(caller), request)
             # A tenant may have a new grant for another directory. Its calls about files need a majority anyway.
@@ -191,7 +191,7 @@ class Gate(AdminPortService, grpc.aio.ServerInterceptor):
         return authorize(method, caller.name, self._policy.grants(caller), request)
 
     async def _review(self, method: str, request: object, call: Call, connection: AdminConnection) -> None:
-        """Runs as long as a stream does."""
+        """Watch the grants of a streaming call, and end the call when one of them is gone."""
         caller = call.caller
         while set(call.grants) <= set(grants := self._policy.grants(caller)):  # noqa: ASYNC110  # grants also expire
             await asyncio.sleep(REVIEW_S)

@@ -97,7 +97,7 @@ class GrantAdmin(AdminPortService):
         )
 
     async def _revoke(self, op: ops.RevokeGrant, gone: list[Grant], call: Call) -> None:
-        """A client must not keep its access by filling the log. The call still fails then, because nothing is durable."""
+        """Revoke grants. If the log is full, suspend them and fail: a client must not keep its access by filling the log."""
         try:
             await self._apply(op, call)
         except FsError as error:

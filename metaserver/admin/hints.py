@@ -58,7 +58,7 @@ class Leader(NamedTuple):
 
 
 class HintRule(NamedTuple, Generic[_T]):
-    """It applies if `measure` is at least `limit`. `text` is formatted with that `value` and the subject, `it`."""
+    """A hint that applies if `measure` is at least `limit`. `text` is formatted with that `value` and the subject, `it`."""
 
     cause: str
     measure: Callable[[_T], float]
@@ -72,7 +72,7 @@ def _silence_s(it: Seen) -> float:
 
 
 def _store_wait_s(it: Seen) -> float:
-    """Slow uploads in the background are no trouble as long as no program waits."""
+    """The time that a mount's programs wait for the store. Slow background uploads do not count while none waits."""
     recent, longest_s = it.recent, it.moment.longest_store_wait_ms / 1000
     usual_s = mean_s(recent.store, recent.store_s) if recent.per_s(recent.operations_s) >= _WAITING else 0.0
     return max(usual_s, longest_s if longest_s >= 2.0 else 0.0)
@@ -229,7 +229,7 @@ def about_mount(found: RuleMatch, volume: str, subject: str = "This mount", othe
 
 
 def about_mounts(found: Sequence[RuleMatch], volume_name: Callable[[int], str]) -> Iterator[Hint]:
-    """For each cause a few mounts, or the worst of many."""
+    """Yield hints about a few mounts for each cause, or about the worst of many."""
     for rule in MOUNT_RULES:
         same = sorted([one for one in found if one.rule is rule], key=lambda one: one.value, reverse=True)
         others = len(same) - 1 if len(same) > NAMED_MAX else 0
@@ -254,7 +254,7 @@ def _home(one: Directory) -> str:
 
 
 def about_hot(hot: Sequence[Directory]) -> list[Hint]:
-    """No mount can hold a lease on a directory that several mounts change."""
+    """The hints about directories that several mounts change, so that none can hold a lease on them."""
     return [
         Hint(
             cause="contended-directory",
@@ -275,7 +275,7 @@ def about_capacity(volume: str, ratio: float) -> Hint:
 
 
 def about_quota(volume: str, fullest: Fullest, path: bytes, mark: KubernetesMark) -> Hint:
-    """`mark`: of the claim of Kubernetes whose size the quota is, if any."""
+    """The hint about a nearly full quota. `mark` names the Kubernetes claim whose size the quota is, if any."""
     (ratio, kind, number), (persistent_volume, claim) = fullest, mark
     who = {QUOTA_DIRECTORY: _directory(number, path), QUOTA_USER: f"user {number}", QUOTA_GROUP: f"group {number}"}[kind]
     text = f"The {who} in volume {volume} uses {ratio:.0%} of its quota."

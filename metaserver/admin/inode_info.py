@@ -28,7 +28,7 @@ PATHS_BYTES_MAX: Final = 1 << 20
 async def described(
     txn: ReadTxn, inode: Inode, leader_state: LeaderState | None, scope: GrantScope | None
 ) -> admin_pb2.InodeInfoReply:
-    """With `scope`, only what that mount grant may see."""
+    """Describe an inode; with `scope`, only as far as that mount grant may see it."""
     reply = admin_pb2.InodeInfoReply(attr=wire.encode_attr(inode), xattr_names=reads.listxattr(txn, inode.ino))
     if inode.is_symlink:
         reply.symlink = reads.readlink(txn, inode.ino)

@@ -29,7 +29,7 @@ _LEVELS_STEP: Final = 1000
 async def change(
     txn: ReadTxn, writes: Writes, volume: Volume, request: admin_pb2.SetJunctionRequest, by: str
 ) -> admin_pb2.Junction:
-    """Raises FsError."""
+    """Set or remove the junction at a path. Raises FsError."""
     if len(request.path) > wire.PATH_BYTES_MAX or len(request.target) > wire.PATH_BYTES_MAX:
         raise FsError(errno.ENAMETOOLONG, "the path or the volume's name is too long")
     above, _, name = request.path.strip(b"/").rpartition(b"/")
@@ -65,7 +65,7 @@ async def below(txn: ReadTxn, volume: int, top: int) -> AsyncGenerator[tuple[str
 async def described(
     txn: ReadTxn, volume: int, top: int, scope: GrantScope | None
 ) -> AsyncGenerator[admin_pb2.JunctionPage, None]:
-    """The same with paths. A tenant gets only those that its users could find."""
+    """Yield the junctions at or below a directory, with paths. A tenant gets only those that its users could find."""
     found = [one async for one in below(txn, volume, top)]
     paths = await DirectoryPaths(txn).of(ino for _, ino in found)
     for at in range(0, len(found), _PAGE):

@@ -74,7 +74,7 @@ class MoveAdmin(GroupAdmin):
             require_success(result)
 
     async def _remove_copy(self, leader_state: LeaderState, volume: Volume, group: int) -> None:
-        """A group never removes an outdated copy by itself: clients may have written to it while this group was down."""
+        """Remove a group's outdated copy. A group never does so by itself: clients may have written to that copy."""
         step = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, created_ns=volume.created_ns)
         try:
             if quarantine.find(self._txn, volume.id) is not None:
@@ -88,7 +88,7 @@ class MoveAdmin(GroupAdmin):
             raise AdminError(errno.EBUSY, "refused", f"cannot remove the copy of {volume.name!r} in Raft group {group}: {why}")
 
     async def _abort(self, leader_state: LeaderState, volume: Volume, by: str, *, force: bool) -> None:
-        """`force`: at the target, stop waiting for a source that is lost."""
+        """Abort a volume's move. With `force`, the target stops waiting for a source that is lost."""
         move = moves.find(self._txn, volume.id)
         if (departure := leader_state.moving.departures.get(volume.id)) is not None:
             departure.abort("an administrator has aborted it")

@@ -56,7 +56,7 @@ async def page(txn: ReadTxn, volume: Volume, request: admin_pb2.RecentTrashReque
 
 
 def _add(txn: ReadTxn, reply: admin_pb2.RecentTrashReply, hour: _Removal, owner: _Removal, entry: _Removal) -> bool:
-    """False if the entry has been deleted meanwhile."""
+    """Add an entry of the trash to the reply. False if it has been deleted meanwhile."""
     inode = find(txn, entry.ino)
     if inode is not None:
         reply.entries.add(
@@ -89,7 +89,7 @@ def _walk(txn: ReadTxn, directory: int, start: Sequence[int], levels: int) -> It
 
 
 def _backwards(txn: ReadTxn, directory: int, last: int | None) -> Iterator[_Removal]:
-    """The state can be scanned only forwards, so this reads one range of cookies at a time."""
+    """Yield a directory's entries backwards. Scans go only forwards, so this reads one range of cookies at a time."""
     inode = find(txn, directory)
     end = 0 if inode is None else inode.next_cookie if last is None else min(inode.next_cookie, last + 1)
     first = next((keys.number_at(key, 9) for key, _ in txn.scan(keys.listings(directory))), end)  # older ones were evicted

@@ -82,7 +82,7 @@ def told_quarantine(volume: str, held: quarantine.Quarantine) -> admin_pb2.Quara
 
 
 def _format(txn: ReadTxn) -> int:
-    """0 if it is damaged."""
+    """The state's format; 0 if its record is damaged."""
     try:
         return formats.of_state(txn)
     except CorruptState:
@@ -90,7 +90,7 @@ def _format(txn: ReadTxn) -> int:
 
 
 def next_slice(txn: ReadTxn) -> int:
-    """0 if the counter is damaged."""
+    """The next slice number; 0 if the counter is damaged."""
     try:
         return numbers.counter(txn, keys.NEXT_SLICE)
     except CorruptState:
@@ -98,12 +98,12 @@ def next_slice(txn: ReadTxn) -> int:
 
 
 def orphan_count(txn: ReadTxn) -> int:
-    """Inodes without a name."""
+    """The number of inodes without a name, up to _COUNT_MAX."""
     return sum(1 for _ in itertools.islice(reads.orphans(txn), _COUNT_MAX))
 
 
 def _mirrors(resources: ServerResources, leader_state: LeaderState | None) -> list[changelog_pb2.KnownMirror]:
-    """None at a mirror, whose positions are its source's, and none if a position is damaged."""
+    """The known mirrors. Empty at a mirror, whose positions are its source's, and if a position is damaged."""
     try:
         if mirror.find(resources.store) is not None:
             return []
@@ -194,7 +194,7 @@ async def _add_volumes(told: admin_pb2.StatusReply, txn: ReadTxn, volumes: Seque
 
 
 async def _count_by_ca(told: admin_pb2.StatusReply, every: Sequence[LiveSession]) -> list[LiveSession]:
-    """Returns the sessions whose certificate expires soon."""
+    """Add the number of sessions of each CA to the reply. Returns the sessions whose certificate expires soon."""
     counts, expiring, now_s = Counter[str](), [], time.time()
     async for session in paced(every):
         certificate = session.certificate

@@ -127,7 +127,7 @@ class Tenant:
         return inode.ino
 
     def accounts(self, volume: str, accounts: list[OwnedAccount]) -> list[OwnedAccount]:
-        """Those that a list of quotas may include."""
+        """The accounts that this tenant's list of quotas may include."""
         subtrees = [one.subtree for one in self.scopes(volume)]
         if any(subtree.is_whole for subtree in subtrees):
             return accounts

@@ -123,7 +123,7 @@ async def pages(txn: ReadTxn, volume: Volume) -> AsyncGenerator[admin_pb2.TrashP
 
 
 def _entries(txn: ReadTxn, directory: int) -> Iterator[ListingEntry]:
-    """Of a directory of the trash itself. Each page is read at once, so the state may change between two entries."""
+    """Yield the entries of one of the trash's own directories, page by page. The state may change between two entries."""
     after = 0
     while after >= 0:
         entries, after = _page(txn, directory, after)
@@ -131,7 +131,7 @@ def _entries(txn: ReadTxn, directory: int) -> Iterator[ListingEntry]:
 
 
 def _page(txn: ReadTxn, directory: int, after: int, limit: int = PAGE) -> tuple[list[ListingEntry], int]:
-    """Entries, and where to go on; -1: that was all."""
+    """One page of a directory's entries, and the cookie to continue after; -1 at the end."""
     try:
         page = reads.readdir(txn, directory, after, limit, attrs=True)
     except FsError:
@@ -162,7 +162,7 @@ async def restore(
 
 
 async def _move(txn: ReadTxn, writes: Writes, volume: Volume, move: admin_pb2.Move, by: str) -> ops.Result:
-    """One rename. All of a step are submitted before the first is applied, so that they share an entry, in their order."""
+    """Rename an entry out of the trash. A step submits all its renames at once, so they share a log entry, in order."""
     try:
         source, target = reads.getattr(txn, move.directory), reads.getattr(txn, move.parent)
     except FsError as gone:

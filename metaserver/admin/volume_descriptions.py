@@ -16,7 +16,7 @@ from keelfs.protos import admin_pb2
 
 
 class VolumeDescriber:
-    """For one call. `pending_deletions`: their number by volume. `new` makes an empty message, for example in a list."""
+    """Describes volumes for one call. `pending_deletions`: their number by volume. `new` makes an empty message."""
 
     def __init__(
         self, resources: ServerResources, pending_deletions: Mapping[int, int], new: Callable[[], admin_pb2.Volume]
@@ -35,7 +35,7 @@ class VolumeDescriber:
         )
 
     def describe(self, volume: Volume) -> admin_pb2.Volume:
-        """Damaged records leave their fields empty, because fsck lists the volumes before it repairs them."""
+        """Describe a volume. Damaged records leave their fields empty, because fsck lists volumes before it repairs them."""
         txn, told = self._txn, self._new()
         told.CopyFrom(self._shared)
         told.name, told.id, told.root, told.created_ns = volume.name, volume.id, volume.root, volume.created_ns

@@ -71,7 +71,7 @@ class _Source(NamedTuple):
     ino: int
 
     def top(self) -> Inode:
-        """ESTALE once the snapshot is deleted. Call it after each pause, before a walk goes on."""
+        """The source's top inode; ESTALE once the snapshot is deleted. Call it after each pause, before a walk goes on."""
         if not self.view.exists() or (inode := self.view.inode(self.ino)) is None:
             raise FsError(errno.ESTALE, "the snapshot of the source was deleted during the clone")
         return inode
@@ -128,7 +128,7 @@ class Clones:
         clone.task = asyncio.create_task(self._guarded(clone, before), name="clone")
 
     def join(self, session: int, seq: int, done: Done) -> bool:
-        """See Writes.join."""
+        """Add a repeated request to its clone in progress, as Writes.join does. False if there is no such clone."""
         clone = self._under_way.get((session, seq))
         if clone is None or clone.answered:
             return False
@@ -235,7 +235,7 @@ class Clones:
 
     @contextlib.asynccontextmanager
     async def _source(self, top: Inode) -> AsyncGenerator[_Source | None, None]:
-        """`top` in the snapshot that it belongs to, or in a new one. None if the file has moved before that was created."""
+        """Yield `top` in its own snapshot, or in a new one; None if the file has moved before that was created."""
         shown = WithSnapshots(self._txn)
         if not shown.may_be_live(top.ino) and (view := shown.view_of(top.ino)) is not None:
             yield _Source(view, split(top.ino)[1])

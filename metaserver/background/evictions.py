@@ -40,7 +40,7 @@ class Victim(NamedTuple):
 
 
 class Evictions:
-    """For one leadership."""
+    """Chooses what to evict from the trash, during one leadership."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

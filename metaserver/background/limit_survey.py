@@ -80,7 +80,7 @@ def hard_ratio(held: KeptAccount) -> float:
 
 
 def _any_ratio(held: KeptAccount) -> float | None:
-    """A soft limit counts only if there is no hard one."""
+    """The share of its limits that an account uses. A soft limit counts only if there is no hard one."""
     if (limits := held.limits) is None:
         return None
     inodes = (held.files + held.dirs, limits.inodes_max or limits.soft_inodes)

@@ -48,7 +48,7 @@ async def run(txn: ReadTxn, writes: Writes, leases: LeaseTable) -> None:
 
 
 def _is_here(txn: ReadTxn, key: bytes) -> bool:
-    """False for a file of a moving volume. If its inode is missing without a move, the step reports the damage."""
+    """Whether a file belongs to no moving volume. If its inode is missing without a move, the step reports the damage."""
     volume = volumes.of_key(txn, key)
     return not (moves.is_frozen(txn, volume) if volume else moves.incomplete(txn))
 

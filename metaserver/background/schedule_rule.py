@@ -20,7 +20,7 @@ GRACE_NS: Final = 7 * 24 * _HOUR_NS
 
 
 class Period(NamedTuple):
-    """`pattern`: for strftime. `start_ns`: when one such period began, since 1970."""
+    """A period of schedules. `pattern`: for strftime. `start_ns`: when one such period began, since 1970."""
 
     length_ns: int
     pattern: str
@@ -35,15 +35,15 @@ PERIODS: Final = {
 
 
 class SchedulePlan(NamedTuple):
-    """`create`: a name for each period that is due. `delete`: numbers of snapshots."""
+    """What a schedule must do. `create`: a name for each period that is due. `delete`: numbers of snapshots."""
 
     create: dict[str, bytes]
     delete: list[int]
 
 
 def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, steady_ns: int) -> SchedulePlan:
-    """`keep`: how many snapshots of each period; a period with none is left alone. `existing`: all snapshots of the directory,
-    the oldest first.
+    """Plan which snapshots to create and delete. `keep`: how many of each period; a period with none is left alone. `existing`:
+    all snapshots of the directory, the oldest first.
 
     A snapshot is deleted only when its successors exist, so a schedule that cannot create loses nothing."""
     result, taken = SchedulePlan({}, []), {one.name for one in existing}
@@ -64,8 +64,8 @@ def plan(keep: Mapping[str, int], existing: Sequence[Snapshot], wall_ns: int, st
 
 
 def has_expired(one: Snapshot, kept: int, steady_ns: int) -> bool:
-    """For snapshots that no newer ones replace: undo snapshots (`kept` 0), and those of a schedule whose directory is gone.
-    They stay for their `kept` periods, and GRACE_NS more."""
+    """Whether a snapshot that no newer one replaces is older than its `kept` periods plus GRACE_NS. This applies to undo
+    snapshots (`kept` 0), and to those of a schedule whose directory is gone."""
     return steady_ns - one.steady_ns > GRACE_NS + (kept and kept * PERIODS[one.period].length_ns)
 
 

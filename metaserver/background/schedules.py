@@ -59,7 +59,7 @@ def _creator(value: bytes) -> int:
 
 
 class Schedules:
-    """`wall_ns`: the time of day. Each round replaces `overdue`, which is by volume, and then by directory."""
+    """Runs the schedules. `wall_ns`: the time of day. Each round replaces `overdue`, which is by volume and directory."""
 
     def __init__(self, txn: ReadTxn, writes: Writes, leases: LeaseTable, wall_ns: Callable[[], int]) -> None:
         self._txn = txn
@@ -151,7 +151,7 @@ class Schedules:
             await asyncio.sleep(PAUSE_S)
 
     async def _expire_all(self, volume: int, ino: Ino, keep: dict[str, int], existing: list[Snapshot]) -> None:
-        """For a directory that is gone: delete its snapshots as they expire, and then its schedule."""
+        """Delete the snapshots of a directory that is gone as they expire, and then its schedule."""
         own = [one for one in existing if keep.get(one.period)]
         for one in own:
             if has_expired(one, keep[one.period], self._writes.now_ns):
@@ -160,7 +160,7 @@ class Schedules:
             await self._call(ops.ScheduleSnapshots(volume, ino, 0, 0, 0, ops.ROOT))
 
     async def _is_reachable(self, volume: Volume, ino: int) -> bool:
-        """False if the directory is removed or in the trash. New snapshots would then replace those that the user needs."""
+        """Whether the directory is neither removed nor in the trash. If it is, new snapshots would replace needed ones."""
         async for _ in paced(ancestors.LEVELS):
             inode = footprint.find(self._txn, ino)
             if inode is None or not inode.nlink or inode.flags & TRASH:
@@ -170,7 +170,7 @@ class Schedules:
         return False
 
     async def _path(self, volume: Volume, ino: int, last: bytes) -> bytes:
-        """Users find a snapshot by this path after its directory is gone. A search reads all directories above."""
+        """The directory's path, by which users find its snapshots once it is gone. A search reads all directories above."""
         if leads_to(self._txn, volume.root, last) == ino:
             return last
         return b"".join([path async for path in paced(inode_paths.search(self._txn, ino, 1)) if path])

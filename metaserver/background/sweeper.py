@@ -99,7 +99,7 @@ class Sweeper:
             await self._keep_sweeping()
 
     async def _keep_evicting(self) -> None:
-        """Each account gets one step in turn."""
+        """Evict from the trash without end, one step for each account in turn."""
         evictions = self._evictions
         while True:
             await evictions.wait(self._interval_s)

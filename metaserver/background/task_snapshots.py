@@ -31,7 +31,7 @@ _INTERVAL_S: Final = 600.0
 
 
 class TaskSnapshots:
-    """Those of one leadership."""
+    """The snapshots that one leadership creates for its own tasks."""
 
     def __init__(self, txn: ReadTxn, writes: Writes) -> None:
         self._txn = txn

@@ -328,7 +328,7 @@ class Archive:
         return f"{key}.{hmac.digest(self._naming_key, key.encode(), 'sha256')[:8].hex()}"
 
     def _put_patiently(self, name: str, message: Message) -> int:
-        """A base has thousands of parts, and must not start over after one failure."""
+        """Upload an object, with retries: a base has thousands of parts, and must not start over after one failure."""
         for wait_s in _PART_RETRIES_S:
             try:
                 return self._put(name, message)

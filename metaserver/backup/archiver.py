@@ -104,8 +104,8 @@ class Timeline:
 
 
 class Archiver:
-    """For one leadership. `timeline`: None until the archive has a complete state of this group. `error`: why the last attempt
-    has failed. Indexes are those of the log. `owns_data`: false at a mirror, and at a cluster that a mirror has replaced."""
+    """Uploads one leadership's backups. `timeline`: None until the archive has a complete state of this group. `error`: why the
+    last attempt failed. Indexes are the log's. `owns_data`: false at a mirror, and at a replaced cluster."""
 
     def __init__(self, resources: ServerResources, owns_data: Callable[[], bool]) -> None:
         self._resources = resources
@@ -260,7 +260,7 @@ class Archiver:
             self._tell()
 
     def _require_current(self, archive: Archive) -> None:
-        """The state and its log may have a new recovery key by now, which must not get into a former archive."""
+        """Raise _Outdated if the archive was replaced. The new recovery key in the state must not get into a former one."""
         if backups.archive_id(self._txn) != archive.id:
             raise _Outdated
 
@@ -291,7 +291,7 @@ class Archiver:
         return await self._begin_timeline(archive, changelog, newest)
 
     async def _newest_timeline(self, archive: Archive) -> str:
-        """Empty if the group has none. Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
+        """The group's newest timeline, or "". Raises ArchiveDamaged if the archive is gone, or belongs to a successor."""
         if not await in_thread(archive.exists):
             why = f"{archive.store.url} no longer has this cluster's backups; bring them back, or begin anew with {_SET_UP}"
             raise ArchiveDamaged(why)
@@ -453,7 +453,7 @@ async def in_thread(call: Callable[[*_Ts], _T], *arguments: *_Ts) -> _T:
 
 
 def _guarded(call: Callable[[], _T]) -> _T:
-    """No exception of a store's library, or of a provider of keys, may end the server."""
+    """Run a call, and wrap unexpected exceptions: none from a store's library or a key provider may end the server."""
     try:
         return call()
     except FAILURES:
@@ -475,7 +475,7 @@ def _is_promoted_since(archive: Archive, group: int, timelines: list[str], epoch
 
 
 def _find_end(archive: Archive, group: int) -> _End | None:
-    """None if the group has no base that can be read."""
+    """The end of the group's backups, from its newest readable base on; None if no base can be read."""
     bases = archive.bases(group)
     for base in reversed(bases):
         with contextlib.suppress(ArchiveDamaged):

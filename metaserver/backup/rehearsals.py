@@ -29,7 +29,7 @@ DIRECTORY: Final = "rehearsal"
 
 
 class Rehearsals:
-    """For one leadership. `trouble`: why the last attempt has ended without a result."""
+    """Runs one leadership's rehearsals. `trouble`: why the last attempt has ended without a result."""
 
     def __init__(self, resources: ServerResources, archiver: Archiver) -> None:
         self._resources = resources
@@ -51,7 +51,7 @@ class Rehearsals:
             took_s = resources.clock() - began_s
 
     async def _rehearse(self) -> str:
-        """Returns why there is no result, or ""."""
+        """Run one rehearsal in a child process. Returns why there is no result, or ""."""
         config = self._resources.config
         directory, before = config.data_dir / DIRECTORY, backups.rehearsal(self._resources.store)
         needed = SPACE_FACTOR * self._resources.store.stat().used_bytes + 4 * config.reserve_bytes

@@ -93,7 +93,7 @@ class _Unlisted(NamedTuple):
 
 
 class VolumeBackups:
-    """For one leadership. `errors`: why the last backup has failed, by volume."""
+    """Makes the volumes' backups during one leadership. `errors`: why the last backup has failed, by volume."""
 
     def __init__(self, resources: ServerResources, archiver: Archiver, writes: Writes, leases: LeaseTable) -> None:
         self._resources = resources
@@ -133,7 +133,7 @@ class VolumeBackups:
     # --- for the rest of the leader ---
 
     def kept_below(self, number: int) -> int:
-        """The volume must not delete the slices below this number (garbage.is_kept). EVERYTHING until the archive was read."""
+        """The number below which the volume must delete no slice (garbage.is_kept). EVERYTHING until the archive is read."""
         if not self._archiver.is_on:
             return 0
         try:
@@ -146,7 +146,7 @@ class VolumeBackups:
         return EVERYTHING
 
     async def current_kept_below(self, volume: Volume) -> int:
-        """`kept_below`, by what the store lists now. Raises FsError if it does not answer."""
+        """Read what the store lists now, and return `kept_below`. Raises FsError if the store does not answer."""
         if self._archiver.is_on:
             async with self._listing(WAIT_S) as timeline:
                 await self._read(timeline.archive, plan_of(volume).uuid)
@@ -228,8 +228,8 @@ class VolumeBackups:
         return backups.settings(self._txn) == backups.BackupSettings() and self._archiver.owns_data()
 
     async def _round(self, volumes: list[Volume]) -> dict[int, str]:
-        """Returns the errors by volume. Raises FsError if the store fails. All snapshots are created first, so that one upload
-        of the log covers them."""
+        """Back up the volumes that are due, and return the errors by volume. Raises FsError if the store fails. All snapshots
+        are created first, so that one upload of the log covers them."""
         errors: dict[int, str] = {}
         await self._archiver.flush()
         async with self._listing():

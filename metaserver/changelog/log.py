@@ -231,7 +231,7 @@ class Changelog:
 
     @property
     def first_ns(self) -> int:
-        """Roughly when the oldest record was made; 0 if there is none."""
+        """The approximate time of the oldest record; 0 if there is none."""
         blocks = (placed.block for segment in self._segments.all for placed in segment.blocks)
         oldest = next(blocks, None)
         if oldest is not None:

@@ -46,7 +46,7 @@ NOWHERE: Final = Trail(b"", ())
 
 
 class PastPaths:
-    """After it has read about `entries_max` entries, it searches no further."""
+    """Finds the paths that inodes had. After it has read about `entries_max` entries, it searches no further."""
 
     def __init__(self, txn: ReadTxn, history: PathHistory, entries_max: int = sys.maxsize) -> None:
         self._entries_left = entries_max

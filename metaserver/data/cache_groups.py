@@ -38,8 +38,8 @@ _PAUSE_MAX_S: Final = 2.0
 
 
 def _scope(permit: Permit) -> Hashable:
-    """Sessions with the same scope may read the same files. They also have the same grant's name, unless each can overwrite
-    all of these files: then a forged block gives it no new power."""
+    """The key shared by sessions that may read the same files. It includes the grant's name, unless the grant can overwrite all
+    of these files: then a forged block gives it no new power."""
     grant = permit.grant
     name = "" if grant.mode is Mode.READ_WRITE and not grant.users else grant.name
     return permit.subtree.top, grant.mode, frozenset(grant.users), frozenset(grant.groups), name
@@ -82,7 +82,7 @@ class _Group:
 
 
 class CacheGroups:
-    """For one leadership. `clock` returns monotonic seconds."""
+    """The cache groups' members, during one leadership. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -177,7 +177,7 @@ def _require_share(group: _Group, name: str) -> None:
 
 
 def _digest(group: _Group) -> int:
-    """Not a sum or an exclusive or: an attacker could choose entries that cancel out, and nobody would hear that they left."""
+    """Hash a group's members. With a sum or an XOR, an attacker could choose entries that cancel out, and leave unnoticed."""
     digests = sorted([member.digest for member in group.members.values()])
     return int.from_bytes(hashlib.blake2b(b"".join(digests), digest_size=8).digest())
 

@@ -32,7 +32,7 @@ _READ_S: Final = 0.0005
 
 @dataclass(frozen=True, slots=True)
 class CopyCheck:
-    """The new slice is compared in windows, each within one block."""
+    """Checks a compaction's copy: the new slice is compared in windows, each within one block."""
 
     txn: ReadTxn
     objects: VolumeObjects
@@ -41,8 +41,8 @@ class CopyCheck:
     owner: TokenOwner
 
     async def require_same(self, chunk: bytes, op: CompactChunk) -> None:
-        """EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too. The caller
-        has checked `op` against `chunk`."""
+        """Raise EPERM unless the new slice has the bytes of the ranges, with zeros for holes. Raises other FsErrors too. The
+        caller has checked `op` against `chunk`."""
         size, width = sum(length for _, length in op.ranges), min(self.block_bytes, READ_BYTES_MAX)
         windows: defaultdict[int, list[Extent]] = defaultdict(list)
         async for part in self.share.paced(self._parts(chunk, op, width)):

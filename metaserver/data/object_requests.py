@@ -48,7 +48,7 @@ _TASK_BYTES: Final = 2048
 
 
 class ObjectRequests:
-    """For one leadership."""
+    """Answers the mounts' requests about objects, during one leadership."""
 
     def __init__(self, resources: ServerResources, txn: ReadTxn) -> None:
         self._resources = resources
@@ -70,7 +70,7 @@ class ObjectRequests:
         self._tasks.cancel()
 
     def objects(self, number: int) -> VolumeObjects:
-        """Raises FsError unless the volume uses presigned URLs."""
+        """The objects of a volume. Raises FsError unless it uses presigned URLs."""
         volume = reads.volume(self._txn, number)
         if not settings.is_presigned(volume.settings_json):
             raise FsError(errno.ENODEV, f"mounts of volume {volume.name} use their own keys: its data access is direct")
@@ -165,7 +165,7 @@ class ObjectRequests:
         return pb.Response(data=await self.objects(stream.volume).read(block, m.start, m.length))
 
     async def check_copy(self, stream: Stream, m: pb.CheckCopy) -> pb.Response:
-        """Also for volumes with direct access."""
+        """Check that a compaction's slice has the bytes that it replaces, and return a proof. Also for direct access."""
         inode, guard = footprint.find(self._txn, m.ino), stream.guard
         if inode is None or inode.volume != stream.volume or (guard is not None and not guard.may_read(inode)):
             raise gone(m.ino)
@@ -188,7 +188,7 @@ class ObjectRequests:
         return pb.Response(data=b"" if guard is None else guard.proof(change))
 
     def _is_unused(self, stream: Stream, number: int) -> bool:
-        """A mount may read its own slice before it has the answer to the commit, so a used slice is no error."""
+        """Whether a slice is the session's and unused. A used one is no error: a mount may read before a commit's answer."""
         try:
             slice_allocations.prepare(self._txn, stream.session, [SliceUse(number)])
         except FsError:

@@ -47,7 +47,7 @@ def lost_text(volume: str, owner: str) -> str:
 
 
 class StoreWatch:
-    """For one leadership."""
+    """Watches who owns the volumes' objects, during one leadership."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources
@@ -65,7 +65,7 @@ class StoreWatch:
         return bool(self._lost)
 
     def why_barred(self, volume: int, session: int = 0) -> str:
-        """Empty if the session may change the volume."""
+        """Why the session may not change the volume; empty if it may."""
         return self._lost.get(volume) or (self._reported[session][1] if session in self._reported else "")
 
     def refusal(self, item: Item, volume: int) -> str:
@@ -81,7 +81,7 @@ class StoreWatch:
         return (why for volume, why in by_volume.items() if volume not in self._lost and volume not in self._confirmed)
 
     def report(self, session: LiveSession, record: pb.StoreOwner) -> None:
-        """A mount has found this foreign record; an empty one withdraws its report."""
+        """Record that a mount has found this foreign ownership record. An empty record withdraws its report."""
         owner = self._stranger(record, session.volume) if record.cluster else ""
         if not owner:
             self.drop_session(session.id)
@@ -102,7 +102,7 @@ class StoreWatch:
                 self._follow(volume)
 
     async def run(self, buckets: Buckets, sessions: Sessions, writes: Writes) -> None:
-        """Each volume has its own task, so that it does not wait for another volume's store."""
+        """Check the stores' owners regularly. Each volume has its own task, so that none waits for another's store."""
         looking: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:

@@ -17,7 +17,7 @@ class UnknownGroup(MetaserverError):
 
 
 class GroupCalls:
-    """For one leadership. Call `aclose` in any case."""
+    """One leadership's calls to other Raft groups. Call `aclose` in any case."""
 
     def __init__(self, resources: ServerResources) -> None:
         self._resources = resources

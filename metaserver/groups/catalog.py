@@ -36,7 +36,7 @@ PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.BACKUPS)
 
 
 class Catalog(abc.ABC):
-    """For one leadership. `load`: as of the last survey."""
+    """One leadership's work on the catalog. `load` is as of the last survey."""
 
     def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
         self._resources = resources
@@ -52,17 +52,17 @@ class Catalog(abc.ABC):
 
     @property
     def behind_s(self) -> float:
-        """For how long this leader has failed to copy the catalog."""
+        """The time for which this leader has failed to copy the catalog."""
         return 0.0
 
     @property
     @abc.abstractmethod
     def current_ns(self) -> int:
-        """This group's state has all changes of the catalog from before this steady time."""
+        """The steady time before which this group's state has all changes of the catalog."""
 
     @abc.abstractmethod
     async def run(self) -> None:
-        """The leader's task. A mirror does not run it, because its source keeps the catalog."""
+        """Run the leader's background work on the catalog. A mirror does not, because its source keeps the catalog."""
 
     @abc.abstractmethod
     async def _request(self, op: SetPlace) -> None:

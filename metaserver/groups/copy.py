@@ -37,7 +37,7 @@ _BATCH: Final = 500
 
 
 class CatalogCopy(Catalog):
-    """`wait_for_proxies` returns when the proxies have applied all that this leader has."""
+    """Copies the catalog. `wait_for_proxies` returns when the proxies have applied all that this leader has."""
 
     def __init__(
         self,

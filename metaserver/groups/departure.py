@@ -49,7 +49,7 @@ class Unanswered(MetaserverError):
 
 
 class StepAnswer(NamedTuple):
-    """`steady_ns`: the target's steady time."""
+    """The target's answer to a step of a move, with its steady time."""
 
     result: Result
     steady_ns: int
@@ -73,7 +73,7 @@ class MoveSource:
 
 
 class Departure:
-    """`sent`: the keys of this attempt. `trouble`: what the move waits for; empty if it goes on."""
+    """Moves one volume away. `sent`: the keys of this attempt. `trouble`: what the move waits for; empty if it goes on."""
 
     def __init__(self, source: MoveSource, volume: int) -> None:
         self._source = source
@@ -268,7 +268,7 @@ class Departure:
             _log.info("a volume has moved", volume=self._volume_record.name, group=move.group, keys=self.sent)
 
     async def _clean_up(self, move: Move) -> None:
-        """The name goes last. Until then it refers clients to the target, which the catalog may not do yet."""
+        """Remove the moved volume, its name last: until then it refers clients to the target, as the catalog may not yet."""
         if not self._left_ns:
             left_ns = self._source.steady_ns()
             await self._remove_keys(move)
@@ -286,7 +286,7 @@ class Departure:
         self._left_ns = self._released_ns = 0
 
     async def _remove_keys(self, move: Move) -> None:
-        """Logs at least one entry."""
+        """Remove the volume's keys in batches, logging at least one entry."""
         found: list[bytes] = []
         work = 0
         async for key, weight in paced(move_keys.leftovers(self._txn, self._volume)):
@@ -308,7 +308,7 @@ class _Batches:
         self.count = 0
 
     def add(self, key: bytes, value: bytes | None) -> bool:
-        """Returns whether the batch is full."""
+        """Add a change, and return whether the batch is full."""
         self._changes[key] = value
         self._bytes += len(key) + len(value or b"")
         return len(self._changes) >= KEYS_MAX or self._bytes >= _BATCH_BYTES

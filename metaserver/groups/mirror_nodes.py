@@ -21,7 +21,7 @@ _SIZE_MAX: Final = 16 << 10
 
 
 def read(directory: Path) -> list[str]:
-    """Empty if the file cannot be read."""
+    """Read the saved node names; empty if the file cannot be read."""
     try:
         with open(directory / _FILE_NAME, encoding="ascii", errors="replace") as file:
             return file.read(_SIZE_MAX).split()
@@ -30,6 +30,6 @@ def read(directory: Path) -> list[str]:
 
 
 def write(directory: Path, names: Sequence[str]) -> None:
-    """Raises OSError."""
+    """Save the node names, if they have changed. Raises OSError."""
     if read(directory) != list(names):
         atomic_file.replace(RealDisk(), os.fspath(directory), _FILE_NAME, "".join(f"{name}\n" for name in names).encode())

@@ -185,7 +185,7 @@ class Original(Catalog):
 
 
 def burden(group: admin_pb2.RaftGroup) -> tuple[int, int]:
-    """The least loaded group has the lowest."""
+    """A sort key that puts the least loaded group first."""
     return int(max(group.load.cpu, group.load.inodes / INODES_MAX) / _LOAD_STEP), group.volumes
 
 
@@ -199,7 +199,7 @@ def listed(resources: ServerResources) -> list[admin_pb2.RaftGroup]:
 
 
 def described(resources: ServerResources, original: Original | None) -> list[admin_pb2.RaftGroup]:
-    """The same with their numbers of volumes, and at the leader with their loads."""
+    """The groups with their addresses and numbers of volumes, and at the leader with their loads."""
     found = _counted(resources, listed(resources))
     if original is not None:
         for one in found:
@@ -208,7 +208,7 @@ def described(resources: ServerResources, original: Original | None) -> list[adm
 
 
 def _counted(resources: ServerResources, groups: list[admin_pb2.RaftGroup]) -> list[admin_pb2.RaftGroup]:
-    """This reads a key for each volume of the cluster."""
+    """Fill in each group's number of volumes. This reads a key for each volume of the cluster."""
     counts = catalog.volume_counts(resources.store) if groups else {}
     for one in groups:
         one.volumes = counts.get(one.number, 0)

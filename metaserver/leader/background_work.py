@@ -95,7 +95,7 @@ class BackgroundWork:
         tasks.start("unused snapshots", self.task_snapshots.run)
 
     def begin_grace(self, volume: int) -> None:
-        """This leader takes a volume over, as it does all at its start. Call this before its sessions are loaded."""
+        """Begin the grace period of a volume that this leader takes over. Call this before its sessions are loaded."""
         self._in_grace.add(volume)
         self.clones.clear_volume(volume)
 

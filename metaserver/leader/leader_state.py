@@ -69,7 +69,7 @@ def _why_read_only(source: mirror.Mirror) -> str:
 
 
 class LeaderState(ServingState, WriteConditions):
-    """`downlinks`: None on a single node, and at a mirror."""
+    """The components of one leadership. `downlinks` is None on a single node, and at a mirror."""
 
     tables: LeaderTables
 

@@ -19,7 +19,7 @@ from keelfs.protos.meta_pb2 import Notification
 
 
 class LeaderTables(SessionTables):
-    """`on_free(ino)` is called when no session has the inode open any more."""
+    """The leader's session tables. `on_free(ino)` is called when no session has the inode open any more."""
 
     def __init__(self, resources: ServerResources, sessions: Sessions, on_free: Callable[[int], None]) -> None:
         self.leases: Final = LeaseTable(resources.store, sessions, resources.clock)

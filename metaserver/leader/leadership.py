@@ -46,7 +46,7 @@ _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced i
 
 
 class Leadership:
-    """`leader_state` is None while this node does not lead. `on_change` is called after each change."""
+    """Tracks whether this node leads; `leader_state` is None while it does not. `on_change` is called after each change."""
 
     def __init__(
         self,

@@ -20,7 +20,7 @@ from keelfs.protos.lease_times import LEASE_S
 
 
 class Leasing:
-    """`owns_data`: whether this cluster may change files."""
+    """Decides where mounts may have exclusive leases. `owns_data`: whether this cluster may change files."""
 
     def __init__(
         self,
@@ -58,8 +58,7 @@ class Leasing:
 
     @contextlib.asynccontextmanager
     async def suspended(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:
-        """For operations that change what mounts may do in these volumes: no mount holds a directory there meanwhile.
-        `tops`: only the trees at these directories matter."""
+        """Recall the leases in these volumes and grant none meanwhile, for an operation that changes what mounts may do."""
         for volume in numbers:
             self._leases.bar(volume, 1)
         try:

@@ -24,8 +24,8 @@ _MIRRORS_INTERVAL_S: Final = 1.0
 
 
 class Mirroring:
-    """`source`: what this cluster mirrored when the leadership began; None if it is no mirror. Only a mirror has a `follower`,
-    `reports` and `forwarded_sessions`. Only a promoted mirror has a `predecessor`."""
+    """A leader's ties to other clusters. `source`: what it mirrored when the leadership began; None if it is no mirror. Only a
+    mirror has a `follower`, `reports` and `forwarded_sessions`. Only a promoted mirror has a `predecessor`."""
 
     def __init__(self, resources: ServerResources, source: mirror.Mirror | None, writes: Writes, sessions: Sessions) -> None:
         store, config = resources.store, resources.config
@@ -67,8 +67,8 @@ class Mirroring:
     def _make_forwarded_sessions(
         self, source: mirror.Mirror, sessions: Sessions, follower: Follower, reports: Reports
     ) -> ForwardedSessions:
-        """Mounts' changes go to the source itself. If records come through another mirror, contact with that mirror says
-        nothing about the source, and the follower must not switch to the source's leader."""
+        """Build a mirror's forwarded sessions, whose changes go to the source itself. If records come through another mirror,
+        contact with that one says nothing about the source, and the follower must not switch to the source's leader."""
         resources = self._resources
         if source.through:
             is_reachable, found = (lambda: not reports.trouble), (lambda _: None)

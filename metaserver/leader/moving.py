@@ -44,7 +44,7 @@ class MovingLeader(Protocol):
 
 
 class Moving:
-    """`departures`: by volume. A mirror only follows its source's moves."""
+    """Runs one leadership's moves of volumes; `departures` is by volume. A mirror only follows its source's moves."""
 
     def __init__(self, resources: ServerResources, serving: MovingLeader, tasks: LeaderTasks, catalog: Catalog) -> None:
         self._txn = store = resources.store
@@ -96,7 +96,7 @@ class Moving:
         del self.departures[volume]
 
     async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> StepAnswer:
-        """Raises Unanswered."""
+        """Send one step of a move to another Raft group, and return its answer. Raises Unanswered."""
         request = admin_pb2.MoveStepRequest(group=group)
         log_format.encode_service_op(request.step, step)
         try:
@@ -110,7 +110,7 @@ class Moving:
         return [keys.number_at(key) for key, value in found if codec.root_of_session(value)[0] == volume]
 
     def _let_go(self, volume: int) -> None:
-        """The streams have ended already (session/stream_table.py)."""
+        """Give up a volume's clones and unload its sessions. Their streams have ended already (session/stream_table.py)."""
         self._serving.background.clones.give_up(volume)
         self._serving.tables.sessions.unload(self._sessions_of(volume))
 

@@ -20,7 +20,7 @@ _READ_ONLY: Final = "this mount was started while the cluster had no leader, and
 
 
 class ProxyState(ServingState):
-    """`cluster` tells which node leads, and the time of the last contact with it."""
+    """The components of a proxy. `cluster` tells which node leads, and the time of the last contact with it."""
 
     def __init__(self, resources: ServerResources, cluster: ClusterControl) -> None:
         tables = SessionTables(resources, self._local_sessions(resources))
@@ -41,7 +41,7 @@ class ProxyState(ServingState):
         return {ReceiveVolume: self._on_received}
 
     def _on_received(self, _: Item, result: Result) -> None:
-        """A volume that comes back may have got exclusive leases elsewhere, which have not ended the shared ones here."""
+        """Drop the shared leases when a volume comes back: exclusive leases that it got elsewhere have not ended them."""
         if result.first and (uplink := self._link.get()) is not None:
             uplink.shared.clear()
 

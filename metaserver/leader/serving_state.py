@@ -34,7 +34,7 @@ from keelfs.metaserver.session.sessions import LiveSession, SessionOwner, Sessio
 
 
 class ServingState(SessionOwner):
-    """Call `begin` once and `end` once; neither waits for anything."""
+    """The components that serve mounts in any role. Call `begin` once and `end` once; neither waits for anything."""
 
     streams: SessionStreams  # a subclass makes them, with its role
 

@@ -76,8 +76,8 @@ class _Change(NamedTuple):
 
 
 class Admission:
-    """For one leadership. `unlimited`: the volumes that certainly have no limits; `owners_unlimited`: none for users and
-    groups."""
+    """Decides when one leadership may execute a request. `unlimited`: the volumes that certainly have no limits;
+    `owners_unlimited`: none for users and groups."""
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
@@ -312,7 +312,7 @@ class Admission:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))
 
     def _written(self, session: int, request: meta_pb2.Request, kind: str) -> list[int]:
-        """footprint.written, and the file of an append that does not merge with another mount's write."""
+        """The files of footprint.written, and the file of an append that does not merge with another mount's write."""
         message = getattr(request, kind)
         if kind == "commit_slices" and message.append and not self._others_change(session, [message.ino]):
             with contextlib.suppress(CorruptState):  # applying the change will report the corruption
@@ -330,7 +330,7 @@ class Admission:
     # --- changes in progress ---
 
     def begin(self, stream: Stream, request: meta_pb2.Request, kind: str) -> None:
-        """A change without a lease is about to be logged."""
+        """Register a change without a lease that is about to be logged."""
         key = (stream.session, request.seq)
         if kind not in footprint.FIELDS or key in self._changes:
             return
@@ -351,7 +351,7 @@ class Admission:
             self._authors.setdefault(target, []).append(stream.session)
 
     def end(self, session: int, seq: int, result: Result | None = None) -> None:
-        """A change has its result. If the outcome is unknown, it stays in progress until the client has sent it again."""
+        """Unregister an answered change. If its outcome is unknown, it stays in progress until the client sends it again."""
         change = self._changes.pop((session, seq), None)
         if change is None:
             return
@@ -389,7 +389,8 @@ def _tops(stream: Stream) -> tuple[int, ...]:
 
 
 def _sums_up(stream: Stream, kind: str, message: Any) -> bool:
-    """Clones, snapshots, the trash, and accounts depend on directories that they do not name. So do a mirror's strong reads."""
+    """Whether a request depends on directories that it does not name, as clones, snapshots, the trash, accounts and a mirror's
+    strong reads do."""
     if kind == "getxattr":
         return bool(message.name.startswith(b"keel."))
     if kind == "list_changed":

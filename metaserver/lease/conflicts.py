@@ -36,7 +36,7 @@ REMEMBERED: Final = 32_768
 
 
 class Conflicts:
-    """For one leadership. It remembers late changes, so that it can tell a session's own from those of others."""
+    """Finds conflicts during one leadership. It remembers late changes, to tell a session's own from those of others."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

@@ -50,8 +50,8 @@ for _kind in changes_that(Does.RESIZE | Does.ADD_SLICES) - _STATED_BYTES.keys():
 
 @dataclass(slots=True)
 class _Window:
-    """`pending`: the cost and the footprint.count of each unanswered request, by seq. `spent_bytes`: answered when the
-    session had to stop already. `owners`: the accounts of the users and groups that the unanswered changes have named."""
+    """A journal's use of its window. `pending`: each unanswered request's cost and footprint.count, by seq. `spent_bytes`:
+    answered when the session had to stop already. `owners`: the users' and groups' accounts in unanswered changes."""
 
     pending: dict[int, tuple[int, int]] = field(default_factory=dict)
     pending_bytes: int = 0
@@ -61,7 +61,7 @@ class _Window:
 
 
 class GrowthLimits:
-    """For one leadership. `unlimited`, `owners_unlimited`: see Admission."""
+    """Limits the growth of changes during one leadership. `unlimited`, `owners_unlimited`: see Admission."""
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn
@@ -80,7 +80,7 @@ class GrowthLimits:
             return True
 
     def begin(self, session: LiveSession, subtree: Subtree, request: meta_pb2.Request, kind: str) -> None:
-        """A change is about to be logged. Raises FsError; call `end` if it is logged."""
+        """Check and reserve the growth of a change before it is logged. Raises FsError; call `end` if it is logged."""
         if request.at_ns and not (session.has_leased and kind in footprint.JOURNALED):
             raise FsError(errno.EINVAL, f"{kind} claims to come from a journal, but no lease can have covered it")
         message, is_limited = getattr(request, kind), session.volume not in self._unlimited
@@ -100,7 +100,7 @@ class GrowthLimits:
             return  # applying the change will report the corruption
 
     def end(self, session: int, volume: int, seq: int, *, answered: bool) -> None:
-        """A change has its result, or the client will send it again."""
+        """Release what `begin` has reserved for a change that has its result, or that the client will send again."""
         if self._steps:
             adjust(self._steps_bytes, volume, -self._steps.pop((session, seq), 0))
         if (window := self._windows.get(session)) is not None:
@@ -111,7 +111,7 @@ class GrowthLimits:
                 window.spent_bytes += cost
 
     def note_lease(self, session: LiveSession) -> None:
-        """The session gets a lease, and with it headroom for a whole window."""
+        """Record that the session gets a lease, and with it headroom for a whole window."""
         session.has_leased = True
         if session.id in self._windows:
             self._windows[session.id].spent_bytes = 0
@@ -124,8 +124,8 @@ class GrowthLimits:
         return used
 
     def _take_window(self, session: int, subtree: Subtree, seq: int, size: int, changes: int, owners: Scope) -> None:
-        """A late journal may be older than the limit, and know no window. So a journal may exceed it where there is
-        headroom. A recalled one may be older than the first quota of a user or group, and have reserved none."""
+        """Charge a change to its journal's window. A late journal may predate the limit, so a journal may exceed its window
+        where there is headroom. A recalled one may predate the first quota of a user or group, and have reserved none."""
         window, table = self._windows[session], self._table
         if seq in window.pending or machine.find_result(self._txn, session, seq) is not None:
             return

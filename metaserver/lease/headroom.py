@@ -78,7 +78,7 @@ class HeadroomKeeper:
         return tuple(found)
 
     def count_lease(self, session: int, scope: Scope, by: int) -> None:
-        """A lease begins (1) or ends (-1)."""
+        """Count a lease that begins (`by` is 1) or ends (-1) in these accounts."""
         for account in scope:
             adjust(self._leaseholders.setdefault(account, Counter()), session, by)
             adjust(self._accounts.setdefault(session, Counter()), account, by)
@@ -101,11 +101,11 @@ class HeadroomKeeper:
         return True
 
     def release(self, session: int) -> None:
-        """The session's last lease has ended."""
+        """Release the users and groups that a session has reserved, after its last lease has ended."""
         self.count_lease(session, tuple(self._owners.pop(session, ())), -1)
 
     def count_change(self, scope: Scope, cost_bytes: int, by: int, changes: int = 1) -> None:
-        """A change without a lease begins (1) or ends (-1). `changes`: see footprint.count."""
+        """Count a change without a lease that begins (`by` is 1) or ends (-1). `changes`: see footprint.count."""
         for account in scope:
             adjust(self._bytes, account, by * cost_bytes)
             adjust(self._changes, account, by * changes)

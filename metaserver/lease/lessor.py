@@ -58,7 +58,7 @@ def _grant_allows(stream: Stream, inode: Inode) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Lessor:
-    """`may_grant`: whether a volume allows a session leases now. `clock`: monotonic seconds."""
+    """Grants exclusive leases. `may_grant`: whether a volume allows a session leases now. `clock`: monotonic seconds."""
 
     txn: ReadTxn
     table: LeaseTable
@@ -117,7 +117,7 @@ class Lessor:
             raise FsError(errno.EAGAIN, "no headroom can be kept for the user or group now")
 
     def _load(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
-        """More entries for a lease that the session has."""
+        """Load more entries for a lease that the session has."""
         found, files = records.load(self.txn, directory.ino, asked.name, entries_max, partial(self._is_free, stream))
         message = _with_records(found)
         if asked.HasField("list_after"):
@@ -126,7 +126,7 @@ class Lessor:
         return message, files
 
     def _collect(self, stream: Stream, directory: Inode, asked: meta_pb2.AcquireLease, entries_max: int) -> _Collected:
-        """records.collect, within the stream's share of the leader's time."""
+        """Collect the records for a new lease, within the stream's share of the leader's time."""
         began_s = self.clock()
         if stream.collected_until_s > began_s:
             raise FsError(errno.EAGAIN, "the session asks for too many leases")
@@ -203,7 +203,7 @@ class Lessor:
         }
 
     def _on_quota(self, item: Item, _: Result) -> None:
-        """The admin call has recalled all leases before. But if its caller gave up early, new ones may have been granted."""
+        """Recall the leases after an owner's quota changes. The admin call did so before, but may have given up early."""
         assert isinstance(item.op, ops.SetQuota)
         if item.op.kind != ops.QUOTA_DIRECTORY:
             self.table.wait(self.table.everything(item.op.volume))
@@ -233,8 +233,8 @@ class Lessor:
             self._removed.append(result.other.ino)
 
     def _keep_open(self, _: Item, result: Result) -> None:
-        """A leaseholder that is away may have opened any file of a revoked directory. Files that leave the directory count as
-        open until the leaseholder is back and lists what it has open."""
+        """Hold open the files that leave a revoked directory, until its absent leaseholder is back and lists what it has open.
+        It may have opened any of them."""
         for directory in filter(None, (result.parent, result.parent2)):
             for number in self.table.revoked_from(directory.ino):
                 session = self.sessions.get(number)
@@ -243,8 +243,8 @@ class Lessor:
                         self.open_files.add(number, inode.ino)
 
     def observe(self, items: Sequence[Item], _: Sequence[Result]) -> None:
-        """After an entry: end the leases of removed directories, and recall leaseholders that have run out of headroom. The
-        recall precedes the answers, which would renew the leaseholder's window."""
+        """End the leases of the directories that an entry has removed, and recall leaseholders that have run out of headroom.
+        The recall precedes the answers, which would renew the leaseholder's window."""
         table = self.table
         while self._removed:
             ino = self._removed.pop()

@@ -18,7 +18,7 @@ class Region:
         self._inside = dict.fromkeys(tops, True)
 
     def contains(self, directory: int) -> bool:
-        """True also if the directory is gone or damaged: a needless recall loses nothing."""
+        """Whether a directory is in the region. True also if it is gone or damaged: a needless recall loses nothing."""
         passed, inside = [], False
         try:
             for ino, account in quotas.above(self._txn, directory):

@@ -48,7 +48,7 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """`is_sent`: the leaseholder has been sent the lease. Until then the leader can drop it without a recall."""
+    """A directory's exclusive lease. Until it `is_sent` to the leaseholder, the leader can drop it without a recall."""
 
     session: int
     volume: int
@@ -72,7 +72,7 @@ class SlowRecall(NamedTuple):
 
 @dataclass(slots=True)
 class _Recall:
-    """`waiting` is called with the answer. `later` needs another report, because this one may lack the newest changes."""
+    """An unanswered recall. `waiting` is called with the answer. `later` needs another report: this may lack new changes."""
 
     since_s: float
     waiting: list[Callable[[], None]] = field(default_factory=list)
@@ -83,7 +83,6 @@ class LeaseTable:
     """The leases of one leadership."""
 
     def __init__(self, txn: ReadTxn, sessions: Sessions, clock: Callable[[], float]) -> None:
-        """`clock`: monotonic seconds."""
         self._txn = txn
         self._sessions = sessions
         self._clock = clock
@@ -114,7 +113,7 @@ class LeaseTable:
             self._recalls.setdefault((session.session, EVERYTHING), _Recall(self._clock()))  # `connected` sends it
 
     def make_late(self, session: int) -> None:
-        """A session that had expired is back. It has no leases, but may have changes that it made under them."""
+        """Mark an expired session that is back as late. It has no leases, but may have changes that it made under them."""
         self._late.add(session)
 
     def _stop_awaiting(self, session: int) -> None:
@@ -128,7 +127,7 @@ class LeaseTable:
                 then()
 
     def end(self) -> None:
-        """The leadership is over: nobody waits any more."""
+        """Drop all leases and recalls at the end of the leadership, so that nobody waits any more."""
         for session in {*self._held, *(session for session, _ in self._recalls)}:
             self.drop_session(session)
 
@@ -142,7 +141,7 @@ class LeaseTable:
         return ino in self._held.get(session, ())
 
     def hidden_among(self, session: int, directories: frozenset[int]) -> frozenset[int]:
-        """Those that other sessions hold, so that their attributes are not known here."""
+        """The directories among these that other sessions hold, so that their attributes are not known here."""
         return frozenset(filter(self._leases.__contains__, directories)) - self._held.get(session, set())
 
     def others_hold(self, session: int) -> bool:
@@ -213,8 +212,8 @@ class LeaseTable:
         return [session for session, revoked in self._revoked.items() if ino in revoked]
 
     def grace(self, volume: int, session: int = 0) -> list[Wanted]:
-        """During a volume's grace period: what a request of this session has to wait for next. It waits at most twice,
-        however many sessions there are."""
+        """What a request of this session must wait for next during a volume's grace period. It waits at most twice, however
+        many sessions there are."""
         awaited = self._awaited.get(volume)
         if awaited is None:
             return []
@@ -329,8 +328,8 @@ class LeaseTable:
             session.stream.notify(meta_pb2.Notification(recall=meta_pb2.Recall(ino=key[1])))
 
     def connected(self, session: int, *, leases: bool) -> None:
-        """A session has a new stream. The mount gave up its leases with the old one; they are free once the state has its
-        changes. `leases`: the client takes leases at all."""
+        """Recall everything from a session that has a new stream. The mount gave up its leases with the old one; they are free
+        once the state has its changes. `leases`: the client takes leases at all."""
         key = (session, EVERYTHING)
         if not leases:
             self.drop_session(session)
@@ -340,7 +339,7 @@ class LeaseTable:
             self.wait([key])
 
     def returned(self, session: int, answers: Sequence[int]) -> None:
-        """A leaseholder answers recalls, or returns directories of its own accord. The state has all its changes in them."""
+        """End the leases that a leaseholder has returned, recalled or not. The state has all its changes under them."""
         if EVERYTHING in answers:
             self.drop_session(session)
         elif REPORT in answers:
@@ -348,7 +347,7 @@ class LeaseTable:
         self.drop(session, answers)
 
     def drop_session(self, session: int) -> None:
-        """The session holds nothing any more, and has no changes left to send."""
+        """Forget a session that holds nothing any more, and has no changes left to send."""
         self._late.discard(session)
         self._revoked.pop(session, None)
         self._drop_all(session)

@@ -105,7 +105,7 @@ class Follower:
 
     @property
     def silent_s(self) -> float:
-        """For how long nothing is known about the source; at most since this leadership began."""
+        """The time since the source was last known to be reached; at most since this leadership began."""
         return self._clock() - self._followed_s
 
     async def run(self) -> None:

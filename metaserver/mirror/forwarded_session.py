@@ -193,7 +193,7 @@ class ForwardedSession:
         self._end(ending_of(ended))
 
     def look(self) -> None:
-        """Called once a second: ping a silent source, and give it up if it does not answer."""
+        """Ping a silent source, and give it up if it does not answer. Called once a second."""
         if self._source is None:
             return
         self._silent_s = 0 if self._source.received != self._received else self._silent_s + 1

@@ -96,7 +96,7 @@ class ForwardedSessions:
             self._stand_ins.add(session.id)
 
     def reattached(self, session: int) -> None:
-        """No ending of a mirror stays."""
+        """Do nothing: a mirror keeps no ending for a session."""
 
     def left(self, forwarded: Forwarded) -> None:
         self._forwarded_sessions -= {forwarded}
@@ -114,8 +114,7 @@ class ForwardedSessions:
             forwarded.release()
 
     async def run(self) -> None:
-        """When the source is back, end the streams and sessions that were opened without it, so that their clients attach
-        again."""
+        """End the streams and sessions that were opened without the source once it is back, so that clients attach again."""
         while True:
             await asyncio.sleep(_LOOK_S)
             self._follow_renewal()
@@ -140,7 +139,7 @@ class ForwardedSessions:
     # --- internals ---
 
     def _follow_renewal(self) -> None:
-        """Streams to the source must not outlast the certificates that they were made with."""
+        """End the forwarded streams when the certificates are renewed: they must not outlast those they were made with."""
         before, self._credentials = self._credentials, self._source.credentials()
         if before != self._credentials:
             for forwarded in tuple(self._forwarded_sessions):

@@ -14,7 +14,7 @@ from keelfs.raft.api import Replicator
 
 
 class MirrorWrites(Writes):
-    """`why_not`: for a refused operation. The changes of mounts go to the source (forwarded_session.py)."""
+    """A mirror's write queue, which refuses with `why_not`. The changes of mounts go to the source (forwarded_session.py)."""
 
     def __init__(self, replicator: Replicator, txn: ReadTxn, clock_ns: Callable[[], int], why_not: str) -> None:
         super().__init__(replicator, txn, clock_ns)

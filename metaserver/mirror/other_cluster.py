@@ -106,7 +106,7 @@ class OtherCluster:
         self._replaced: list[grpc.aio.Channel] = []  # made with older certificates; calls may be running
 
     def credentials(self) -> PemBytes | None:
-        """For new connections. A renewal gives another object."""
+        """The credentials for new connections. A renewal gives another object."""
         return certificates(self._tls)
 
     def _to(self, node: str) -> grpc.aio.Channel:

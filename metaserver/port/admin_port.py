@@ -319,14 +319,14 @@ class _Client(_Side):
         self._server.abort()  # closing would wait forever if the other process does not read
 
     def hold_back(self) -> None:
-        """The other side is behind. No browser sends that much, and a paused connection would not notice its end."""
+        """Pause reading, or abort a browser: none sends that much, and a paused connection would not notice its end."""
         if self._is_browser:
             self.abort()
         else:
             self.pause()
 
     def close(self) -> None:
-        """gRPC has closed its connection. What is unsent may still go out within LINGER_S."""
+        """Close the connection after gRPC has closed its own. Unsent data may still go out within LINGER_S."""
         if self._transport is not None:
             self._transport.close()
             self._stop_timer()

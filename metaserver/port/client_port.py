@@ -111,8 +111,8 @@ class FramedListener(Listener):
         return self.standbys.close_one()
 
     def _sheds(self) -> bool:
-        """After a failover, thousands of clients ask a node that does not lead. They try the next one even without its answer,
-        which would cost both sides a handshake."""
+        """Whether to drop new connections without a TLS handshake. After a failover, thousands of clients ask a node that does
+        not lead, and they try the next one even without its answer."""
         return self._tls is not None and isinstance(self._current(), Ending) and self._redirected() >= REDIRECTS_PER_S
 
     def _redirected(self) -> int:
@@ -313,7 +313,7 @@ class _Connection(asyncio.Protocol):
             stream.lane.buffer(received + 2 * min(received, _TLS_READ_BYTES) + unsent)
 
     def _on_shed(self) -> None:
-        """The stream has ended to free memory. A client in the middle of a frame cannot be told why."""
+        """Stop reading and free the buffers of a stream that was shed. A client in mid-frame cannot be told why."""
         self._refusals.note("a client was disconnected", "memory", peer=self._opening.peer)
         if self._blocked or self._unsent:
             self._ended = True
@@ -410,7 +410,7 @@ class _Connection(asyncio.Protocol):
             self._linger()
 
     def _send_pieces(self) -> bool:
-        """Returns whether the transport has taken all."""
+        """Write the unsent pieces, and return whether the transport has taken them all."""
         while self._unsent and not self._blocked:
             self._transport.write(self._unsent.popleft())
         return not self._unsent

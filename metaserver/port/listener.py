@@ -53,7 +53,7 @@ class PortLimits:
 
 
 class Listener:
-    """Call `start`, and `close` at the end in any case. `make` creates the protocol of a new connection."""
+    """A TCP port. Call `start`, and `close` at the end in any case. `make` creates the protocol of a new connection."""
 
     def __init__(
         self,
@@ -271,13 +271,13 @@ class Opening:
         self._transport: asyncio.Transport | None = None
 
     def made(self, transport: asyncio.Transport, name: str = "") -> None:
-        """The connection is established. Call `gone` when it is closed."""
+        """Register the established connection. Call `gone` when it is closed."""
         self._transport, self.name = transport, name
         self._listener.made(transport)
 
     def hold(self, size: int) -> bool:
-        """The connection has buffered `size` bytes of an incomplete request. False when all openings together buffer too
-        much, and its source the most."""
+        """Count `size` buffered bytes of an incomplete request. False if all openings together buffer too much, and this one's
+        source the most."""
         return self._listener.hold(self, size)
 
     def identify(self, name: str) -> bool:
@@ -285,15 +285,15 @@ class Opening:
         return self._listener.identify(self, name)
 
     def settled(self) -> None:
-        """The connection is not an opening any more."""
+        """Stop counting the connection as an opening."""
         self._listener.settled(self)
 
     def reopened(self) -> None:
-        """A settled connection is an opening again."""
+        """Count a settled connection as an opening again."""
         self._listener.reopened(self)
 
     def gone(self) -> None:
-        """The connection is closed."""
+        """Unregister the connection, which is closed."""
         if self._accepted is None:
             return
         self._accepted = None

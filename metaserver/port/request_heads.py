@@ -113,7 +113,7 @@ class RequestHeads:
         return None
 
     def _check(self, block: bytes) -> None:
-        """HPACK keeps a table across the heads of a connection, so each head must be decoded exactly once, and in order."""
+        """Decode and check a request's head. HPACK keeps a table across heads, so decode each exactly once, in order."""
         try:
             head = self._decoder.decode(block, raw=True)
         except HPACKError as error:
@@ -127,7 +127,7 @@ class RequestHeads:
 
 
 def _fragment(payload: bytes, flags: int) -> bytes:
-    """Of the header block, without padding and priority."""
+    """The frame's fragment of the header block, without padding and priority."""
     padding, start = 0, 0
     if flags & _PADDED and payload:
         padding, start = payload[0], 1

@@ -23,7 +23,7 @@ class _Standby(NamedTuple):
 
 
 class Standbys:
-    """`may_stand_by` takes the number and the secret of a session."""
+    """A node's standby connections. `may_stand_by` takes the number and the secret of a session."""
 
     def __init__(self, may_stand_by: Callable[[int, bytes], bool]) -> None:
         self._may_stand_by = may_stand_by
@@ -48,12 +48,12 @@ class Standbys:
         return True
 
     def remove(self, session: int, connection: StandbyConnection) -> None:
-        """The connection is closed, or attaches now."""
+        """Forget a standby connection that is closed, or attaches now."""
         if (kept := self._by_session.get(session)) is not None and kept.connection is connection:
             del self._by_session[session]
 
     def close_one(self) -> bool:
-        """False if there is none."""
+        """Close one standby connection. False if there is none."""
         if not self._by_session:
             return False
         self._by_session.popitem(last=False)[1].connection.abort()

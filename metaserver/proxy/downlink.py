@@ -121,7 +121,7 @@ class _Watcher(Stream):
             self._link.send(awaited=link_pb2.Change(volume=self.volume, session=session, seq=seq, evicted=evicted))
 
     def end(self, ending: Ending) -> None:
-        """One slow mount must not cost all others their link. The proxy ends that mount's stream."""
+        """Do nothing: one slow mount must not cost all others their link. The proxy ends that mount's stream."""
 
 
 class _Downlink:
@@ -150,7 +150,7 @@ class _Downlink:
                 handle(self, item)
 
     def _close_if_silent(self) -> None:
-        """The proxy has given the link up by the end of its lease. After a power loss, TCP would need hours to notice."""
+        """Close the link once its lease is over: the proxy has given it up, and TCP may need hours to notice."""
         if (left_s := self._lease_ends_s - self._clock()) > 0:
             self._silence.set(left_s)
         else:
@@ -202,7 +202,7 @@ class _Downlink:
             self._link.close()
 
     def vouch(self, item: link_pb2.LinkItem) -> None:
-        """These sessions hold nothing, so the grace period of this new leader need not wait for them."""
+        """Record that these sessions hold nothing, so that the grace period of this new leader need not wait for them."""
         for session in filter(None, map(self._leader.sessions.get, item.vouch.numbers)):
             if session.awaited and not session.is_vouched:  # one that has attached since answers for itself
                 session.is_vouched = True
@@ -212,7 +212,7 @@ class _Downlink:
     # --- watches ---
 
     def share(self, item: link_pb2.LinkItem) -> None:
-        """The proxy asks for shared leases. It has the inodes in memory, but here they may be on disk only."""
+        """Answer a proxy's request for shared leases. Prefetch the inodes first, which may be only on disk here."""
         resources, read = self._leader.resources, partial(footprint.find_all, numbers=list(item.share.inodes))
         if resources.prefetcher.is_on and resources.prefetcher.would_block(partial(read, resources.store)):
             resources.prefetcher.prefetch(self, [read]).add_done_callback(lambda _: self._share(item))
@@ -356,7 +356,7 @@ class _Channel:
         self._take_held()
 
     def _on_shed(self, stream: Stream) -> None:
-        """The stream's last frame may be among those that wait, and the proxy must get it. It ignores a second one."""
+        """Drop the queued frames, and send the stream's last frame, which may be among them. The proxy ignores a repeat."""
         assert stream.ending is not None
         self._outlet.clear()
         self._link.send(id=self._number, frame=stream.ending.frame())
@@ -378,7 +378,7 @@ class _Channel:
             self.close()
 
     def close(self) -> None:
-        """An attach continues, because its session may be in the log already."""
+        """Close the channel and end its stream. An attach continues, because its session may be in the log already."""
         if self._is_open:
             del self._channels[self._number]
         self._held.clear()

@@ -54,7 +54,7 @@ class Sender(Protocol):
 
 
 class ProxyLink(asyncio.Protocol):
-    """Call `start` before anything is sent. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
+    """One end of a link. Call `start` first. `on_fatal` gets the receiver's exceptions. Each frame carries `index()`."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class ProxyLink(asyncio.Protocol):
             (self._transport.resume_reading if reads else self._transport.pause_reading)()
 
     def close(self) -> None:
-        """What is queued is lost."""
+        """Abort the link, and discard what is queued."""
         if self.is_open:
             self.is_open = False
             self._transport.abort()
@@ -200,7 +200,7 @@ class Outlet:
             self._lane.suspend(held_bytes, count=0)  # beyond its identity's limit, this ends the stream
 
     def send_next(self) -> None:
-        """It is this channel's turn."""
+        """Send this channel's next frame, and queue the channel again if it has more."""
         if self._frames:
             self._link.send(id=self._channel, frame=(raw := self._frames.popleft()))
             if self._frames:

@@ -285,7 +285,7 @@ class ProxiedSession:
         stream.lane.release(freed, len(frame.responses))
 
     def _watch(self, stream: Stream, attr: bytes) -> None:
-        """The mount may cache an inode that the leader has shown it. The state here may be newer already."""
+        """Watch an inode that the leader has shown the mount, and invalidate it if the state here differs already."""
         ino, inode = int.from_bytes(attr[:8], "little"), None  # encoded attributes begin with the number
         with contextlib.suppress(CorruptState):
             inode = footprint.find(self._proxy.txn, ino)

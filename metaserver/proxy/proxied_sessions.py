@@ -227,7 +227,7 @@ class ProxiedSessions:
         volumes: set[int] = set()
 
         def caught_up(item: link_pb2.LinkItem | None) -> None:
-            """Before this, no change may wait for this node. It may be far behind, and ask for one link after the other."""
+            """Watch the volumes once this node has caught up. No change may wait for it earlier: it may be far behind."""
             if item is not None and uplink.link.is_open:
                 volumes.update(one.session.volume for one in self._sessions.values())
                 uplink.link.send(watch_volumes=link_pb2.Numbers(numbers=volumes))
@@ -261,7 +261,7 @@ class ProxiedSessions:
         return contexts_of(self._resources.config.tls).client()
 
     def _on_linked(self, uplink: Uplink) -> None:
-        """The state here has everything that the leader had. A leader that was there before has ended the sessions' streams."""
+        """Use a link once the state here has all that the leader had. Vouch for each session, or make it attach again."""
         is_new, self._term = uplink.term != self._term, uplink.term
         self._returning = {number: one for number, one in self._sessions.items() if one.stream is not None}
         for number, one in self._returning.items():
@@ -308,7 +308,7 @@ class ProxiedSessions:
 
 
 def _opening(attach: meta_pb2.Attach, connected: RemoteCaller, node: str) -> link_pb2.Open:
-    """The leader checks the mount's token and grant itself."""
+    """Build the message that opens a channel. The leader checks the mount's token and grant itself."""
     frame = meta_pb2.ClientFrame(attach=attach).SerializeToString()
     made = link_pb2.Open(frame=frame, identity=connected.identity, address=connected.address, node=node)
     made.expires_s, made.insecure = connected.expires_s, connected.insecure

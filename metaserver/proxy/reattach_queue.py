@@ -40,7 +40,7 @@ class ReattachQueue:
         self._taken: Counter[str] = Counter()  # slots, by name
 
     def add(self, stream: Stream, name: str) -> None:
-        """The stream is cut off, and has a request for the leader."""
+        """Queue a stream that is cut off and has a request for the leader."""
         self._waiting.setdefault(name, FairQueue()).add(stream.lane.token, stream)
         self.admit()
 
@@ -51,7 +51,7 @@ class ReattachQueue:
                 del self._waiting[name]
 
     def release(self, session: int) -> None:
-        """The session's attach is over, or has not come in time."""
+        """Free a session's slot, because its attach is over or has not come in time."""
         if (slot := self._slots.pop(session, None)) is not None:
             slot.timer.cancel()
             self._taken -= Counter([slot.name])

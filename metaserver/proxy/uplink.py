@@ -41,7 +41,7 @@ class ChannelEnd(Protocol):
     def frame(self, frame: meta_pb2.ServerFrame) -> None: ...
 
     def cut_off(self) -> None:
-        """The link has closed."""
+        """Called when the link has closed."""
 
 
 class Uplink:

@@ -236,7 +236,7 @@ class Applier:
         self._on_marked(index, payload)
 
     def mark_as(self, number: int, payload: bytes) -> None:
-        """The same without an entry, for a single node. `number` takes the place of the index."""
+        """Mark the current state without a log entry, for a single node. `number` takes the place of the index."""
         try:
             view = self._store.view()
         except StoreError as error:
@@ -267,13 +267,10 @@ class Applier:
         return capture
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
-        """See keelfs.raft.api. Raises ValueError, OSError and whatever `chunks` raises.
-        After these, and after a cancellation, the old
-        state stays in use and nothing remains of the new one. After StoreError it is unknown which state is on disk: stop the
-        server.
+        """Replace the state with a state image (keelfs.raft.api). Open views end: reading a capture or computing a mark fails.
 
-        Open views end: reading a capture or computing a mark fails meanwhile.
-        """
+        Raises ValueError, OSError and whatever `chunks` raises. After these, and after a cancellation, the old state stays
+        in use and nothing remains of the new one. After StoreError it is unknown which state is on disk: stop the server."""
         async with self._installing, self._paused():
             check_applied(self._store.index_applied, index)
             check_digest(digest)

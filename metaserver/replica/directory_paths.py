@@ -27,7 +27,7 @@ _NOWHERE: Final = -1
 
 
 class DirectoryPaths:
-    """Use one object per request, because its cached names may become outdated. After it has read about `entries_max`
+    """Finds directories' paths for one request; its cached names may become outdated. After it has read about `entries_max`
     entries, it looks only at the beginning of each directory. With that limit, it also climbs fewer levels."""
 
     def __init__(self, txn: ReadTxn, guesses: dict[int, bytes] | None = None, *, entries_max: int = sys.maxsize) -> None:

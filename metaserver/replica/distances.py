@@ -24,8 +24,8 @@ def of_fork() -> int:
 
 
 class Restart:
-    """A server cannot tell its data directory from an old copy of it. So a server that starts with a state skips slice numbers
-    before it allocates the first ones."""
+    """The numbers to skip after a restart. A server cannot tell its data directory from an old copy of it. So a server that
+    starts with a state skips slice numbers before it allocates the first ones."""
 
     def __init__(self) -> None:
         self._distance = 0

@@ -33,7 +33,7 @@ class SavedImage:
 
 
 class NodeState:
-    """`cluster`: None on a single node."""
+    """Digests and images of this node's state. `cluster` is None on a single node."""
 
     def __init__(
         self,

@@ -37,7 +37,7 @@ class NodeReplicator(Replicator, Protocol):
 
 
 class ChosenReplicator(NamedTuple):
-    """`cluster` is the same object as `replicator`, or None on a single node."""
+    """A node's replicator. `cluster` is the same object, or None on a single node."""
 
     replicator: NodeReplicator
     cluster: ClusterControl | None

@@ -100,7 +100,7 @@ def moving_on(store: LmdbStore, written: Path) -> Iterator[Pair]:
 
 
 def _volume(view: ReadTxn, ino: int, wanted: Chosen, away: list[int]) -> int:
-    """0 if the file's data is not copied. `away`: the volumes that have only a part of their keys here."""
+    """The volume of a file; 0 if its data is not copied. `away`: the volumes that have only a part of their keys here."""
     value = view.get(keys.inode(ino))
     inode = wanted.saved_inode(ino) if value is None else codec.decode_inode(ino, value)
     if inode is None and not away:

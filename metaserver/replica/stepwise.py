@@ -36,7 +36,7 @@ class _Target:
 
 
 class Application:
-    """Call `advance` until it returns True. `costs`: the CPU seconds of the last step's costly operations, by position."""
+    """Applies one entry: call `advance` until True. `costs`: CPU seconds of the last step's costly operations, by position."""
 
     __slots__ = ("_apply", "_began_cpu_s", "_began_s", "_buffer", "_steps", "_store", "_target", "costs", "entry", "results")
 
@@ -49,7 +49,7 @@ class Application:
         self._steps: Iterator[Result | None] | None = None
 
     def advance(self, *, may_pause: bool) -> bool:
-        """One step. Returns whether the store has the whole entry. Raises what the core raises."""
+        """Apply one step of the entry. Returns whether the store has all of it. Raises what the core raises."""
         last_s = self._began_s = perf_counter()
         cpu_s = self._began_cpu_s = WATCHDOG.cpu_s()
         results, costs, spent_s, largest_s = self.results, self.costs, 0.0, 0.0
@@ -75,7 +75,7 @@ class Application:
         return True
 
     def _pauses(self, spent_s: float, largest_s: float) -> bool:
-        """Moving the writes takes time, so one costly operation is no reason for it."""
+        """Decide whether to pause, and buffer the writes if so. That takes time, so one costly operation is no reason."""
         if self._buffer is not None:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):

@@ -144,8 +144,7 @@ class TreeWalk:
                 yield Batch(owners=some)
 
     def _owners(self) -> Iterator[Owner]:
-        """First the owners with limits of their own, then the default limits for new owners, then the owners that inherited
-        those."""
+        """Yield the owners with limits of their own, then the default limits, then the owners that inherited those."""
         txn, volume = self._txn, self._root.volume
         for kind in (keys.USER, keys.GROUP):
             group = kind == keys.GROUP

@@ -85,7 +85,7 @@ class _Damaged(NamedTuple):
 
 
 def _size(waiting: _Waiting) -> int:
-    """Roughly how many bytes the operation adds to an entry."""
+    """The approximate number of bytes that the operation adds to an entry."""
     request, op = waiting.request, waiting.item.op
     if request is not None:
         return len(request)
@@ -115,7 +115,7 @@ def _by_volume(batch: list[_Waiting], is_late: Callable[[int], bool]) -> list[tu
 
 
 def _ignore(_: Result | ReplicationError) -> None:
-    """For an operation whose owner was already told that the outcome is unknown."""
+    """Ignore the result of an operation whose owner was already told that the outcome is unknown."""
 
 
 class _Several(list[Done]):
@@ -296,7 +296,7 @@ class Writes:
         return await future
 
     def _queue_deferred(self) -> None:
-        """The background operations have waited long enough, or must not wait."""
+        """Move the deferred background operations to the front of the queue."""
         if self._deferred:
             self._queue.extendleft(reversed(self._deferred))
             self._deferred.clear()
@@ -369,7 +369,7 @@ class Writes:
         self._on_fatal(error)
 
     def _wake_waiters(self) -> None:
-        """Some operations have been answered."""
+        """Wake the tasks that wait for operations to be answered."""
         self._answered.set()
         self._answered.clear()
 
@@ -454,7 +454,7 @@ class Writes:
     # --- results ---
 
     def _answer(self, number: int, outcome: Any) -> None:
-        """An entry has its results, or failed."""
+        """Pass an entry's results, or its failure, to the callers."""
         batch = self._in_progress.pop(number, None)
         self._walks.pop(number, None)
         if batch is None:
@@ -499,7 +499,7 @@ class Writes:
             self._damage_check.set(_SHARED_LOOK_S)
 
     def _refuse(self, batch: list[_Waiting], refused: Refused) -> None:
-        """The log did not take an entry. An operation in it that had been sent before gets its first result."""
+        """Answer the operations of an entry that the log refused. One that had been sent before gets its first result."""
         for waiting in batch:
             item = waiting.item
             kept = machine.find_result(self._txn, item.session, item.seq) if item.session and item.seq else None

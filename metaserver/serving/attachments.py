@@ -63,7 +63,7 @@ class AcceptedClient(NamedTuple):
 
 
 class Attachments:
-    """For one leadership or proxy."""
+    """Handles the attaches of one leadership or proxy."""
 
     def __init__(self, resources: ServerResources, tables: SessionTables, role: ServingRole) -> None:
         self._resources = resources
@@ -76,8 +76,8 @@ class Attachments:
         self._resuming: set[int] = set()  # sessions with an attach that ATTACHING_MAX does not limit
 
     async def attach(self, raw_bytes: int, frame: meta_pb2.ClientFrame, caller: RemoteCaller) -> AcceptedClient:
-        """`raw_bytes`: the frame's size on the wire. `caller`: of the connection. Raises FrameError, AttachRefused,
-        ReplicationError."""
+        """Check a stream's first frame, and open or resume its session. `raw_bytes`: the frame's size on the wire. `caller`: of
+        the connection. Raises FrameError, AttachRefused, ReplicationError."""
         attach = frame.attach
         if not frame.HasField("attach") or frame.requests or frame.released or frame.detach:
             raise wire.FrameError("the first frame of a stream holds `attach` and nothing else")
@@ -173,7 +173,7 @@ class Attachments:
         self._role.join(stream, accepted.forwarded)
 
     def _require_cluster(self, attach: meta_pb2.Attach) -> None:
-        """Before anything else: another cluster's verdict on the session or the grant would end the client's session."""
+        """Refuse an attach that is meant for another cluster. Check this first: any other verdict would end the session."""
         try:
             is_meant = (
                 mirror.owner_of(self._txn, self._volume(attach.volume).id, self._resources.cluster_id()) == attach.cluster
@@ -320,7 +320,7 @@ class Attachments:
         return volume
 
     async def _subtree(self, volume: Volume, grant: Grant, caller: RemoteCaller, way: Subtree | None = None) -> Subtree:
-        """`way`: of the grant that a token narrows."""
+        """The subtree of a grant's directory. `way` is the subtree of the grant that a token narrows."""
 
         def is_meant(one: Snapshot) -> bool:
             return is_left_at(self._txn, one, grant.path) and (way is None or way.shows(one))

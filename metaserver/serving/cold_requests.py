@@ -112,7 +112,7 @@ def _listing_of(stream: Stream, request: pb.Request) -> int:
 
 
 class ColdRequests:
-    """`txn`: the store, as the queries read it."""
+    """Prefetches the pages that requests will read. `txn` is the store as the queries read it."""
 
     def __init__(self, prefetcher: Prefetcher, txn: WithSnapshots) -> None:
         self.prefetcher: Final = prefetcher
@@ -159,5 +159,5 @@ class ColdRequests:
         self._note_listed(listing)
 
     def prefetch(self, stream: Stream, requests: Sequence[bytes]) -> asyncio.Future[None]:
-        """`would_block` must have held for one of them."""
+        """Prefetch the pages that these requests need. `would_block` must have held for one of them."""
         return self.prefetcher.prefetch(stream.lane.share, [partial(_read, stream, raw) for raw in requests], stream)

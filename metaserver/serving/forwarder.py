@@ -71,7 +71,7 @@ class Forwarder:
             self._renewals.ask(stream)
 
     def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
-        """A long frame takes several steps."""
+        """Forward a frame's requests or execute them here. A long frame takes several steps."""
         if (forwarded := self._forwarded.get(stream)) is not None:
             if rest := requests[(count := wire.decodable_together(requests)) :]:
                 last = meta_pb2.ClientFrame(acked_seq=frame.acked_seq, detach=frame.detach)

@@ -40,7 +40,7 @@ TIMELINE_S: Final = 3600
 
 
 class ProcessLoad(NamedTuple):
-    """Of the leader's process: seconds, the CPU time in them, the syncs of its log, and their time."""
+    """The leader process's load: seconds, the CPU time in them, the syncs of its log, and their time."""
 
     span_s: float
     cpu_s: float
@@ -54,7 +54,7 @@ class _Slot(NamedTuple):
 
 
 class LeaderActivity:
-    """For one leadership, which runs `run` as a task. Without `config.statistics` it counts nothing."""
+    """The statistics of one leadership, which runs `run` as a task. Without `config.statistics` it counts nothing."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class LeaderActivity:
             durations.observe(seconds, weight)
 
     def take_report(self, session: LiveSession, raw: bytes, streams: int, *, is_last: bool) -> None:
-        """`streams`: how many its identity has."""
+        """Add a mount's report to the totals, unless it comes too soon. `streams`: how many its identity has."""
         now_s, gap_s = session.last_contact_s, min(max(REPORT_GAP_S, streams / REPORTS_PER_S), WINDOW_S - SLOT_S / 2)
         if not is_last and not session.reports.is_due(now_s, gap_s):
             return
@@ -123,7 +123,7 @@ class LeaderActivity:
     # --- the window ---
 
     def cpu_share(self) -> float:
-        """Of a core, lately. A leadership counts as at least 5 s long, so that its start does not look like load."""
+        """The recent share of a core. A leadership counts as at least 5 s long, so that its start does not look like load."""
         recent = self.load()
         return recent.cpu_s / max(recent.span_s, 5.0)
 
@@ -133,7 +133,7 @@ class LeaderActivity:
         return load._replace(span_s=max(load.span_s, 1.0))
 
     def recent(self, volume: int) -> Tally:
-        """Of one volume, or ALL."""
+        """The tally of the current window for one volume, or for ALL."""
         found = Tally()
         for slot in self._slots:
             if volume in slot.tallies:
@@ -141,14 +141,14 @@ class LeaderActivity:
         return found
 
     async def requests(self) -> Counter[int]:
-        """By volume, and ALL."""
+        """The number of requests in the current window, by volume and for ALL."""
         found = Counter[int]()
         async for volume, tally in paced([pair for slot in self._slots for pair in slot.tallies.items()]):
             found[volume] += sum([sum(one.counts) for one in tally.durations_of(LEADER).values()])
         return found
 
     def timeline(self) -> list[Period]:
-        """Oldest first. The last one is the present window. Empty if nothing is counted."""
+        """The recent periods, oldest first, up to the present window. Empty if nothing is counted."""
         now_s, found = self._clock(), []
         for end_s, period in (*self._periods, (now_s, self._period())) if self.is_on else ():
             period.age_s = now_s - end_s

@@ -38,7 +38,7 @@ _ENTRY_BYTES: Final = 160  # without its name
 
 
 class PageKey(NamedTuple):
-    """`unlisted`: the name that listings of this directory leave out."""
+    """The cache key of a page. `unlisted`: the name that listings of this directory leave out."""
 
     ino: int
     after: int
@@ -72,7 +72,7 @@ class _Page:
 
 
 def first_chunk(txn: ReadTxn, file: Inode) -> bytes:
-    """Empty if it is large or damaged. An Open of that file then gets it, or reports the damage."""
+    """The encoded first chunk of a file. Empty if it is large or damaged: an Open then gets it, or reports the damage."""
     try:
         slices = reads.first_chunk(txn, file, _EXTENTS_MAX, _INLINE_BYTES_MAX)
     except CorruptState:
@@ -128,7 +128,7 @@ def _encode(read: reads.Page, apart: frozenset[int], hidden: frozenset[int]) -> 
 
 
 class ListingPages:
-    """For one leadership, which passes the store's writes to `written`, and calls `drop_unused` every UNUSED_S."""
+    """One leadership's cache of pages. Pass the store's writes to `written`, and call `drop_unused` every UNUSED_S."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
@@ -218,7 +218,7 @@ class ListingPages:
             self._drop(next(iter(self._pages)))
 
     def written(self, trace: Iterable[bytes]) -> None:
-        """`trace`: the keys that an entry has written. It also contains their values."""
+        """Drop the pages that an entry's writes affect. `trace` has the written keys, and also their values."""
         if not self._pages:
             return
         for source in self._by_source.keys() & {one[:GROUP_BYTES] for one in trace}:

@@ -75,14 +75,14 @@ class Authority:
         return []
 
     def reserve(self, session: LiveSession, inode: Inode, asked: meta_pb2.ReserveQuota) -> tuple[int, int]:
-        """See Reservations.reserve."""
+        """Reserve quota for a session, as Reservations.reserve does. By default, none."""
         return 0, 0
 
     def give_back(self, session: LiveSession, returned: meta_pb2.ReturnQuota) -> None:
-        """See Reservations.give_back."""
+        """Take back reserved quota, as Reservations.give_back does. By default, do nothing."""
 
     def acquire_lease(self, stream: Stream, request: meta_pb2.Request, directory: Inode) -> None:
-        """See Lessor.acquire."""
+        """Grant a lease on a directory, as Lessor.acquire does. By default, refuse."""
         raise FsError(errno.EAGAIN, "the directory cannot be leased now")
 
     def recall_leases(self, session: LiveSession) -> None:
@@ -131,14 +131,14 @@ class Queries:
 
 
 def _require_own_subject(query: Queries, session: LiveSession, message: object) -> None:
-    """After a failed read: its error must not tell anything about an inode of another volume."""
+    """Raise ENOENT if a failed read names an inode of another volume, about which its error must tell nothing."""
     ino = getattr(message, "parent", 0) or getattr(message, "ino", 0)
     if ino and not _is_own(query, session, ino):
         raise gone(ino)
 
 
 def _limits_text(account: KeptAccount) -> bytes:
-    """`name=value` for each limit that is set."""
+    """An account's limits as text: `name=value` for each that is set."""
     limits = account.limits._asdict() if account.limits is not None else {}
     return " ".join(f"{name}={value}" for name, value in limits.items() if value).encode("ascii")
 

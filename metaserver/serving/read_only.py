@@ -18,7 +18,7 @@ def refusal() -> FsError:
 
 
 def may_concern(op: Op) -> bool:
-    """A quick test, which nearly every change fails."""
+    """Whether a change may concern a snapshot. The test is quick, and rules out nearly every change."""
     if type(op) is CreateFiles:
         return any(file.parent >> INO_BITS or file.name == NAME for file in op.files)
     numbers = getattr(op, "ino", 0) | getattr(op, "parent", 0) | getattr(op, "ino2", 0) | getattr(op, "parent2", 0)

@@ -37,7 +37,7 @@ class Renewals:
         self._asking: set[Stream] = set()
 
     def ask(self, stream: Stream) -> None:
-        """The stream's client has sent `renew`."""
+        """Renew a stream's lease, after the next read barrier if there is one."""
         if self._barrier is None:
             self._answer((stream,), None)
             return

@@ -64,7 +64,7 @@ def _answer_empty(stream: Stream, request_id: int) -> None:
 
 
 class Requests:
-    """For one leadership or proxy."""
+    """Executes the requests at one leadership or proxy."""
 
     def __init__(
         self,

@@ -36,34 +36,34 @@ class ServingRole(Protocol):
         """Return when no lease is in the way of a path from the volume's root."""
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
-        """See Forwarding. None: the mount gets, or has, a session of this node."""
+        """Open the mount's session elsewhere (see Forwarding). None if it gets, or has, a session of this node."""
 
     def opened_here(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
-        """A session of this node was opened. Raises AttachRefused."""
+        """Called when a session of this node was opened. Raises AttachRefused."""
 
     def abandon(self, forwarded: Forwarded | None) -> None:
-        """The attach was refused after `open`."""
+        """Called when the attach was refused after `open`."""
 
     def prepare(self, stream: Stream, attach: meta_pb2.Attach, forwarded: Forwarded | None) -> None:
         """Complete a new stream, and the `attached` in its frame."""
 
     def join(self, stream: Stream, forwarded: Forwarded | None) -> None:
-        """The stream has become its session's current one."""
+        """Called when the stream has become its session's current one."""
 
     def left(self, stream: Stream) -> None:
-        """The stream has ended."""
+        """Called when the stream has ended."""
 
     def reattached(self, session: int) -> None:
-        """See Forwarding."""
+        """Called when the attach after an ending that `stays` was accepted or refused."""
 
     def forwards(self, stream: Stream) -> bool:
         """Whether the stream's session is elsewhere."""
 
     def hear(self, stream: Stream, frame: meta_pb2.ClientFrame) -> None:
-        """A frame has arrived. This does not wait for the turn of its identity."""
+        """Called when a frame has arrived. This does not wait for the turn of its identity."""
 
     def renew(self, stream: Stream) -> None:
-        """The mount asks for a renewal of its lease."""
+        """Handle the mount's request to renew its lease."""
 
     def route(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame, requests: list[bytes]) -> None:
         """Execute or forward the work of a frame, within a turn of the stream's lane. Raises FrameError."""

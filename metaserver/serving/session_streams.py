@@ -55,7 +55,7 @@ def _damaged(damage: CorruptState) -> Ending:
 
 
 class SessionStreams:
-    """`activity`: None if no statistics are kept."""
+    """Handles the frames of client streams. `activity` is None if no statistics are kept."""
 
     def __init__(
         self,
@@ -188,7 +188,7 @@ class SessionStreams:
         self._role.left(stream)
 
     def _forget(self, stream: Stream) -> None:
-        """Nobody waits any more for what this stream's client may have cached."""
+        """Drop a stream's watches, and stop waiting for its acknowledgements."""
         began_s = self._clock()
         self._tables.interest.leave(stream)
         stream.lane.share.charge(self._clock() - began_s)
@@ -199,12 +199,11 @@ class SessionStreams:
             self._former.pop(stream.session, None)
 
     def forget_former(self, session: int) -> None:
-        """The client has dropped the caches of its former streams, so only its kernel's are left to expire."""
+        """Forget a session's former streams once the kernel's caches have expired. The client has dropped its own."""
         for former in self._former.pop(session, ()):
             asyncio.get_running_loop().call_later(CACHED_S, self._forget, former)
 
     def reattached(self, session: int) -> None:
-        """See Forwarding."""
         self._role.reattached(session)
 
     def _hear(self, session: LiveSession, stream: Stream, frame: meta_pb2.ClientFrame) -> None:

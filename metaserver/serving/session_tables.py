@@ -26,8 +26,8 @@ _log = get_logger(__name__)
 
 
 class SessionTables:
-    """`forwarded`: the streams whose sessions are at the leader, or at a mirror's source. Only a leader has a use for
-    `on_free` (see OpenFiles) and `is_leased` (see CacheInterest)."""
+    """The sessions' tables at any node. `forwarded`: the streams whose sessions are at the leader, or at a mirror's source.
+    Only a leader has a use for `on_free` (see OpenFiles) and `is_leased` (see CacheInterest)."""
 
     def __init__(
         self,

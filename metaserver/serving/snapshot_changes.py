@@ -39,7 +39,7 @@ class _Position(NamedTuple):
 
 
 def page(txn: namespace.WithSnapshots, guard: Guard | None, m: pb.ListChanged, response: pb.Response) -> None:
-    """The caller has checked that the session may see `m.ino`. Raises FsError before it changes the response."""
+    """Answer ListChanged with one page. The caller has checked access to `m.ino`. An FsError leaves `response` unchanged."""
     view = txn.view_of(m.ino)
     if view is None or namespace.root_of(view.snapshot) != m.ino:
         raise FsError(errno.ENOENT, "there is no such snapshot")
@@ -61,7 +61,7 @@ def page(txn: namespace.WithSnapshots, guard: Guard | None, m: pb.ListChanged, r
 
 
 def _steps(txn: ReadTxn, view: SnapshotView, start: _Position) -> Iterator[tuple[int, _Position | None]]:
-    """Directories (0: none), each with the position after it if a page may end there."""
+    """Yield the changed directories (0: none), each with the position after it if a page may end there."""
     one = view.snapshot
     for number in chain(_later(txn, one, start.number), [0]):
         begin = start if number == start.number else _Position(number)

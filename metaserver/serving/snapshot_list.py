@@ -26,7 +26,7 @@ _KEY_MAX: Final = 64
 
 
 def page(txn: ReadTxn, guard: Guard | None, m: pb.ListSnapshots, response: pb.Response) -> None:
-    """The caller has checked that the session may see `m.ino`. Raises FsError before it changes the response."""
+    """Answer ListSnapshots with one page. The caller has checked access to `m.ino`. An FsError leaves `response` as it is."""
     directory, cred = reads.getattr(txn, m.ino), wire.decode_cred(m.cred)
     require(txn, directory, EXEC, cred)
     volume, last, work = directory.volume, (m.after or keys.U64_MAX) - 1, 0
@@ -67,7 +67,7 @@ def _is_within(path: bytes, top: bytes) -> bool:
 
 
 def _describe(txn: ReadTxn, one: Snapshot, info: pb.SnapshotInfo, after: bytes, limit: int) -> int:
-    """Returns the work done."""
+    """Fill in a snapshot's description, and return the work done."""
     info.number, info.name, info.path, info.created_ns = one.number, one.name, one.path, one.created_ns
     info.period, info.backup, info.root = one.period, one.scope is Scope.BACKUP, namespace.root_of(one)
     info.holds.extend(one.holds)

@@ -33,7 +33,7 @@ REVIEWS_PER_TURN: Final = 1024  # take some 30 ms
 
 
 class Supervision:
-    """For one leadership or proxy. Call `end` when that ends."""
+    """Ends sessions that may not go on, at one leadership or proxy. Call `end` when that ends."""
 
     def __init__(self, resources: ServerResources, tables: SessionTables) -> None:
         self._resources = resources
@@ -102,14 +102,14 @@ class Supervision:
         self._tasks.start(self._expire(session))
 
     def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
-        """See Observers. A change that has stalled the nodes has taken effect, so its client may ask for its result again."""
+        """Charge costly changes, and report those that stalled the nodes. These took effect, so a client may ask again."""
         self._tables.budgets.applied(items, costs)
         for at, seconds in costs.items():
             if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[at].session)) is not None:
                 self.stalled(session, type(items[at].op).__name__.lower(), seconds, 0)
 
     def stalled(self, session: LiveSession, operation: str, seconds: float, request: int) -> None:
-        """A request of the session has stalled this node. `request`: its id, if it was interrupted."""
+        """Record a request that has stalled this node, and refuse its client. `request`: its id, if it was interrupted."""
         stall = admin_pb2.Stall(session=session.id, identity=session.identity, client=session.client, operation=operation)
         stall.node, stall.seconds, stall.request = self._resources.config.name, seconds, request
         if session.permit is not None:

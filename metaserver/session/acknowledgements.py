@@ -82,8 +82,8 @@ class Acknowledgements:
     def notified(
         self, session: int, seq: int, streams: Iterable[Stream], evicted: Sequence[int] = (), moved: Sequence[int] = ()
     ) -> None:
-        """An operation was applied, and its invalidations are queued in these streams. `evicted`: they prepare an exclusive
-        lease on these inodes instead. `moved`: the files that have lost a name."""
+        """Make an applied operation wait for these streams to acknowledge its queued invalidations. `evicted`: they prepare an
+        exclusive lease on these inodes instead. `moved`: the files that have lost a name."""
         now_s = self._clock()
         waiting = [one for one in streams if one.acknowledges and one.session != session and one.awaited_until_s(now_s) > now_s]
         if not waiting or not seq:
@@ -116,7 +116,7 @@ class Acknowledgements:
             change.answers.append(answer)
 
     def then(self, session: int, seq: int, go_on: Callable[[float], None]) -> None:
-        """Like `answer`. `go_on` gets the seconds within which the Opens of cached opens will arrive; 0 if none follows."""
+        """Call `go_on` once a change is acknowledged, with the seconds within which cached opens send their Opens, or 0."""
         change = self._changes.get((session, seq))
         if change is None:
             go_on(0.0)
@@ -124,7 +124,7 @@ class Acknowledgements:
             change.answers.append(lambda: go_on(change.holds_s))
 
     def acknowledge(self, stream: Stream, notice: int, *, holds_follow: bool = False) -> None:
-        """The client acknowledges all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
+        """Record that a client has acknowledged all invalidations up to that frame. `holds_follow`: as in ClientFrame."""
         while (waiting := self._waiting.get(stream)) and (oldest := _oldest(waiting)).notice <= notice:
             self._acknowledge(stream, oldest.change, holds_follow)
 
@@ -134,7 +134,7 @@ class Acknowledgements:
         return [ino for one in itertools.takewhile(lambda one: one.notice <= notice, waiting) for ino in one.change.moved]
 
     def acknowledge_change(self, stream: Stream, session: int, seq: int, *, holds_follow: bool) -> None:
-        """A proxy acknowledges one change. Earlier ones may still wait for a slow mount there."""
+        """Record a proxy's acknowledgement of one change. Earlier ones may still wait for a slow mount there."""
         if (change := self._changes.get((session, seq))) in self._waiting.get(stream, ()):
             assert change is not None
             self._acknowledge(stream, change, holds_follow)
@@ -173,7 +173,7 @@ class Acknowledgements:
         self._finish(change)
 
     def _finish(self, change: _Unacknowledged) -> None:
-        """One more stream does not show the old state. After the last one, answer the change if its result is known."""
+        """Count one stream's acknowledgement of a change. After the last one, answer the change if its result is known."""
         change.missing -= 1
         if change.missing:
             return

@@ -42,7 +42,7 @@ _SESSIONS_PER_SURVEY: Final = 512  # with more, surveys are less frequent
 
 @dataclass(frozen=True, slots=True)
 class Budgets:
-    """For one leadership. Only names with a grant get an entry."""
+    """The identities' budgets during one leadership. Only names with a grant get an entry."""
 
     clock: Callable[[], float]
     sessions: Sessions
@@ -94,7 +94,7 @@ class Budgets:
             self._set_allowances()
 
     def leave(self, stream: Stream) -> None:
-        """A stream has ended. Its connection and its watches may last for another lease period."""
+        """Keep counting an ended stream for another lease period, for which its connection and its watches may last."""
         self._ended.append((self.clock() + LEASE_S, stream))
 
     def _forget_ended(self) -> None:
@@ -123,8 +123,8 @@ class Budgets:
     # --- throttling ---
 
     def delayed(self, streams: list[Stream], seconds: float) -> None:
-        """Changes of others have waited so long for these streams. A client that loses the right to cache must attach again:
-        with these streams, and if it goes on with others, with all."""
+        """Charge these streams for the time that others' changes have waited for them. A client that loses the right to cache
+        must attach again: with these streams, and if it goes on with others, with all."""
         by_client: dict[Throttle, list[Stream]] = {}
         for stream in streams:
             if stream.session > 0:  # a proxy throttles its mounts itself
@@ -143,7 +143,7 @@ class Budgets:
                     stream.end(UNCACHED)
 
     def applied(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
-        """Changes of an entry were costly: their CPU seconds, by position."""
+        """Charge the costly changes of an entry to their clients. `costs` has their CPU seconds, by position."""
         clients: dict[Throttle, tuple[int, float]] = {}
         for at, seconds in costs.items():
             if (session := self.sessions.get(items[at].session)) is not None and session.permit is not None:
@@ -204,7 +204,7 @@ class Budgets:
 
 
 def _excess(callers: dict[int, RemoteCaller], size: Callable[[int], int], limit: int) -> list[tuple[list[int], float]]:
-    """`excess`, for sessions."""
+    """Apply `excess` to sessions, grouped by their owners."""
     if sum(map(size, callers)) < limit:
         return []
     return list(excess([(owner_of(caller), number) for number, caller in callers.items()], size, limit))

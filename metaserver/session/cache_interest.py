@@ -145,7 +145,7 @@ class CacheInterest:
                 table.pop(stream.volume, None)
 
     def _forget_watches(self, gone: int) -> None:
-        """This visits the watches of all streams."""
+        """Remove the bits in `gone` from all watches. This visits the watches of all streams."""
         watches = self._watches
         for ino in [ino for ino, bits in watches.items() if bits & gone]:
             if left := watches[ino] & ~gone:
@@ -232,7 +232,7 @@ class CacheInterest:
             self._acknowledgements.then(item.session, seq, partial(_call_after, end))
 
     def _on_snapshot_deleted(self, item: Item, result: Result) -> None:
-        """One invalidation stands for all its inodes."""
+        """Invalidate a deleted snapshot. One invalidation stands for all its inodes."""
         if result.arrivals:
             listing, slot = result.arrivals[0][0], catalog.slot_of(result.first)
             bits = self._watches.get(_whole_snapshot(listing.volume, slot), 0) | self._watches.get(listing.ino, 0)
@@ -243,8 +243,8 @@ class CacheInterest:
         self._on_touched(_nothing, item, result)
 
     def evict(self, session: int, directory: Inode, files: list[Inode], then: Callable[[bool], None]) -> None:
-        """Before `session` gets an exclusive lease: have the other streams drop a directory, its names and the attributes
-        of these files. When they have, calls `then` with whether one of them has such a file open. They keep the files' pages,
+        """Have the other streams drop a directory, its names and the attributes of these files, before `session` gets an
+        exclusive lease. When they have, call `then` with whether one of them has such a file open. They keep the files' pages,
         which the next open checks."""
         others = self._volumes.get(directory.volume, 0)
         if (leaseholder := self._sessions.get(session)) is not None:
@@ -371,7 +371,7 @@ class CacheInterest:
 
 
 def _whole_snapshot(volume: int, slot: int) -> int:
-    """In place of an inode: watched by each stream that watches an inode of the snapshot."""
+    """The pseudo-inode that a stream watches whenever it watches an inode of this snapshot."""
     return -number_in(slot, volume)
 
 

@@ -67,13 +67,13 @@ class DeleteQueue(Protocol):
     """The slices that wait for their deletion."""
 
     def to_delete(self, after: int) -> Iterator[PendingDeletion]:
-        """Those with greater numbers."""
+        """The pending deletions of slices with numbers greater than `after`."""
 
     def log_ns(self) -> int:
         """The newest timestamp in the state."""
 
     def needed_ns(self) -> int | None:
-        """Slices queued later than this may still be needed by a mirror or a backup; None: there is no limit."""
+        """The time after which queued slices may still be needed by a mirror or a backup; None if there is no limit."""
 
 
 class Deletes:
@@ -135,7 +135,7 @@ class Deletes:
             del self._assignments[slice_]
 
     def announce(self, sessions: Iterable[LiveSession]) -> None:
-        """For each volume with slices to delete, notify one connected session. Call this regularly."""
+        """Notify one connected session of each volume that has slices to delete. Call this regularly."""
         self._note()
         waiting = self._survey()
         by_volume: dict[int, list[LiveSession]] = {}
@@ -184,7 +184,7 @@ class Deletes:
         return free
 
     def _before_ns(self) -> int:
-        """Slices that were queued up to this time are due."""
+        """The time up to which queued slices are due for deletion."""
         before_ns, needed_ns = self._settled_ns(), self._queue.needed_ns()
         return before_ns if needed_ns is None else min(before_ns, needed_ns)
 

@@ -27,7 +27,7 @@ class _Kept(NamedTuple):
 
 
 class DormantSessions:
-    """For one leadership. `clock` returns monotonic seconds, so a wrong time of day ends no session."""
+    """One leadership's dormant sessions. `clock` returns monotonic seconds, so a wrong time of day ends no session."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

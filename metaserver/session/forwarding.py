@@ -30,10 +30,10 @@ class Forwarded(Protocol):
         """Set the mount's stream, and start forwarding."""
 
     def hear(self, frame: meta_pb2.ClientFrame) -> None:
-        """A frame has arrived. This does not wait for the turn of its identity."""
+        """Called when a frame has arrived. This does not wait for the turn of its identity."""
 
     def renew(self, stream: Stream) -> bool:
-        """The mount asks for a renewal. False: this node grants it by itself."""
+        """Handle the mount's request for a renewal. False if this node is to grant it by itself."""
 
     def pass_on(self, frame: meta_pb2.ClientFrame, requests: Sequence[bytes]) -> list[bytes]:
         """Forward the owner's part of a frame with these requests. Returns the requests to answer here. Raises FrameError."""
@@ -46,14 +46,14 @@ class Forwarding(Protocol):
     """All such mounts of a node."""
 
     async def open(self, attach: meta_pb2.Attach, permit: Permit, connected: RemoteCaller) -> Forwarded | None:
-        """`connected`: the caller without its token. None: the mount gets, or has, a session of this node. Raises
-        AttachRefused."""
+        """Open the mount's session elsewhere; None if it gets, or has, a session of this node. `connected`: the caller without
+        its token. Raises AttachRefused."""
 
     def stands_in(self, session: LiveSession, attach: meta_pb2.Attach) -> None:
-        """A session of this node was opened, because `open` has returned None. Raises AttachRefused."""
+        """Called when a session of this node was opened, because `open` has returned None. Raises AttachRefused."""
 
     def left(self, forwarded: Forwarded) -> None:
-        """The mount's stream has ended."""
+        """Called when the mount's stream has ended."""
 
     def reattached(self, session: int) -> None:
-        """After an ending that `stays`, the mount's next attach was accepted or refused. This node may lead by now."""
+        """Called when the attach after an ending that `stays` was accepted or refused. This node may lead by now."""

@@ -21,7 +21,7 @@ def too_many_locks() -> FsError:
 
 
 class LockCounts:
-    """One object per leadership."""
+    """Counts the sessions' locks. One object per leadership."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn

@@ -149,7 +149,7 @@ class OpenFiles:
         self._changed(session, before ^ self._by_session[session])
 
     def confirm(self, session: int) -> None:
-        """The client uses the stream of its last attach: release the inodes that this has not listed."""
+        """Release the inodes that a session's last attach has not listed, once the client uses that stream."""
         self._newly_listed.pop(session, None)
         if unlisted := self._doubted.pop(session, None):
             self._by_session[session] -= unlisted

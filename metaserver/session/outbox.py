@@ -60,7 +60,7 @@ class Outbox:
 
     @property
     def backlog_bytes(self) -> int:
-        """Roughly how many bytes are unsent."""
+        """The approximate number of unsent bytes."""
         frame = self.frame
         return (
             self._ready_bytes
@@ -109,7 +109,7 @@ class Outbox:
         self._notified()
 
     def awaited(self, session: int, seq: int, evicted: Sequence[int]) -> None:
-        """A change waits for the acknowledgement of `next_notice`. Only a proxy has to be told (protos/link.proto)."""
+        """Called when a change waits for the acknowledgement of `next_notice`. Only a proxy cares (protos/link.proto)."""
 
     def notify(self, notification: meta_pb2.Notification) -> None:
         """Queue a notification other than an invalidation."""

@@ -58,7 +58,7 @@ def denied(refusal: Denied) -> Ending:
 
 
 class Permits:
-    """For one leadership."""
+    """Authenticates streams, and makes their subtrees and guards, during one leadership."""
 
     def __init__(self, txn: WithSnapshots, policy: Policy, open_files: OpenFiles) -> None:
         self._txn = txn
@@ -130,12 +130,12 @@ class Permits:
             self._generations[inode.volume] += 1
 
     def _on_snapshot_deleted(self, _: ops.Item, result: ops.Result) -> None:
-        """A snapshot of another directory may get its inode numbers."""
+        """Invalidate the volume's subtrees: a snapshot of another directory may get the deleted one's inode numbers."""
         for directory, _name in result.arrivals:
             self._generations[directory.volume] += 1
 
     def _on_volume_set(self, item: ops.Item, _: ops.Result) -> None:
-        """ACLs may have been switched on or off."""
+        """Invalidate the volume's subtrees, because ACLs may have been switched on or off."""
         assert isinstance(item.op, ops.SetVolume)
         self._generations[item.op.volume] += 1
 

@@ -107,12 +107,12 @@ class Reservations:
             self._mounts.announce_limits(volume, False)
 
     def no_account_limits(self, volume: int) -> None:
-        """The same for limits of any kind."""
+        """Record that no account of the volume has any limit. It is unlimited unless it has a capacity."""
         if not self._has_capacity(volume, inodes=True):
             self.unlimited.add(volume)
 
     def forget_limits(self, volume: int) -> None:
-        """The volume may have got limits in another Raft group."""
+        """Forget what is known about a volume's limits, which may have changed in another Raft group."""
         self.changes += 1
         self._limited.pop(volume, None)
         self.unlimited.discard(volume)

@@ -33,7 +33,7 @@ class SessionShare(NamedTuple):
 
 
 class SessionLimit(NamedTuple):
-    """At most `most` of the sessions for which `counts` is true. `whose`: the name in messages."""
+    """A limit of `most` on the sessions for which `counts` is true. `whose`: the name in messages."""
 
     most: int
     counts: Callable[[Occupant], bool]

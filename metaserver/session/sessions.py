@@ -127,7 +127,7 @@ class LiveSession:
 
     @property
     def certificate(self) -> Verified | None:
-        """That authenticated its last stream at this leader."""
+        """The certificate that authenticated the session's last stream at this leader."""
         return self.permit.caller.certificate if self.permit is not None else None
 
     def require_current(self, attach: Attach) -> None:
@@ -157,13 +157,13 @@ class SessionOwner:
         return True
 
     def on_woken(self, number: int) -> None:
-        """A dormant session is open again."""
+        """Called when a dormant session is open again."""
 
     def on_closed(self, session: LiveSession) -> None:
-        """The session has left the table."""
+        """Called when the session has left the table."""
 
     def on_all_back(self) -> None:
-        """Every loaded session has listed its open files, or has ended."""
+        """Called when every loaded session has listed its open files, or has ended."""
 
 
 class Sessions:
@@ -247,7 +247,7 @@ class Sessions:
         return self._clock() - session.last_contact_s
 
     def cut_off(self, session: LiveSession) -> None:
-        """The link of its proxy has closed. Its last heartbeat may be old, and its client has to attach again now."""
+        """Give a session time to attach again after its proxy's link has closed. Its last heartbeat may be old."""
         session.last_contact_s, session.is_returning, session.is_vouched = self._clock(), True, False
 
     def spoke(self, session: LiveSession) -> None:

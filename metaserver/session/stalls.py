@@ -38,7 +38,7 @@ NAME_STALLS: Final = 3
 
 
 class Stalls:
-    """For the life of a server. `clock`: monotonic seconds."""
+    """The recent stalls, for the life of a server. `clock`: monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock

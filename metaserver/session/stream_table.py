@@ -24,7 +24,7 @@ _SESSIONS_STEP: Final = 256
 
 
 class StreamTable:
-    """`closed`: why no stream is accepted any more. `addresses`: the nodes' client addresses at the start."""
+    """All streams of one role. `closed`: why none is accepted any more. `addresses`: the nodes' client ones at the start."""
 
     def __init__(self, txn: ReadTxn, addresses: Sequence[str]) -> None:
         self._txn = txn

@@ -31,7 +31,7 @@ CLONES_MAX: Final = (3, 2, 2)  # the leader runs four at a time
 
 @dataclass(slots=True, eq=False)
 class StreamBudget:
-    """Of an identity, of its tokens for one directory, or of one token. `above`: those that include it, the widest first."""
+    """The budget of an identity, its tokens for one directory, or one token. `above`: those that include it, widest first."""
 
     share: Share
     above: tuple[StreamBudget, ...] = ()
@@ -47,7 +47,7 @@ class StreamBudget:
 
     @property
     def levels(self) -> tuple[StreamBudget, ...]:
-        """The identity's budget first, and this one last."""
+        """The budgets from the identity's down to this one."""
         return (*self.above, self)
 
     def has_capacity(self, used: Callable[[StreamBudget], int], most: int) -> bool:
@@ -113,5 +113,5 @@ class Stream(Outbox):
         self.end(TAKEN_OVER if process > self.process else REPLACED)
 
     def awaited_until_s(self, now_s: float) -> float:
-        """Until when a change of this moment waits for the client's acknowledgement."""
+        """The time until which a change of this moment waits for the client's acknowledgement."""
         return now_s + LEASE_S if self.rests and self.ending is None else self.lease_ends_s

@@ -73,7 +73,7 @@ IN_FLIGHT_MIN: Final = 256
 
 
 class Share:
-    """Of one identity. `clock`: monotonic seconds."""
+    """One identity's share of the leader's time and memory. `clock`: monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float], allowance: Allowance) -> None:
         self.clock: Final = clock
@@ -256,7 +256,7 @@ class Lane:
         self._ask_for_turn()
 
     def interrupt(self, rest: Callable[[], None], *, writes: bool = False, after: asyncio.Future[None] | None = None) -> None:
-        """The running work continues with `rest` in a later turn. `writes`: it needs a place in the write queue. It waits for
+        """Continue the running work with `rest` in a later turn. `writes`: it needs a place in the write queue. It waits for
         `after`, and so does all work behind it."""
         assert self._running is not None
         self._running.appendleft(_Job(rest, self._running_bytes, writes, after))
@@ -318,7 +318,7 @@ class Lane:
         self.buffer(self._buffered_bytes)
 
     def buffer(self, size: int) -> None:
-        """The connection has so many bytes now that it has not handed over, or not sent. This may end streams."""
+        """Record how many bytes the connection has not yet handed over or sent. This may end streams."""
         self._buffered_bytes, share = size, self.share
         counted = 0 if self._is_shed else max(self.held_bytes + size - LANE_BYTES_MIN, 0)
         if not (grown := counted - self.memory_bytes):
@@ -345,7 +345,7 @@ class Lane:
         self.on_shed()
 
     def release_stream(self) -> None:
-        """The stream has ended. Break the reference cycles with it, because full collections are rare (server.py)."""
+        """Break the reference cycles with a stream that has ended, because full collections are rare (server.py)."""
         if not self.held_bytes:  # otherwise it may still have to be shed
             ending, self.stream = self.stream.ending, Outbox()
             self.stream.ending, self.on_shed, self._on_error = ending, lambda: None, lambda error: None

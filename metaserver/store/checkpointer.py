@@ -67,7 +67,7 @@ class Beside(Protocol):
 
 class CheckpointTimer(Protocol):
     def cancel(self) -> None:
-        """The call will not happen."""
+        """Cancel the scheduled call."""
 
 
 class Checkpointer:
@@ -146,8 +146,7 @@ class Checkpointer:
             await self._moved.wait()
 
     async def wait_for_capacity(self) -> None:
-        """For background work that frees space: return when it cannot cause operations to be delayed, or when the disk is
-        full."""
+        """Wait until background work that frees space cannot delay operations, or until the disk is full."""
         while self._above(_SPARE) and self._failed is None and self._full is None:
             self._due.set()
             self._moved.clear()

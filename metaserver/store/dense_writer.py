@@ -35,7 +35,7 @@ Pair = tuple[bytes, bytes]
 
 
 class DenseWriter:
-    """`write` takes runs of keys, each run and all of them together in ascending order; then `finish`."""
+    """Writes changes into LMDB so that pages fill. Call `write` with runs of keys, all in ascending order; then `finish`."""
 
     def __init__(self, txn: lmdb.Transaction[bytes], committed: PageFile, changes: Mapping[bytes, bytes | None]) -> None:
         self._txn = txn
@@ -63,7 +63,7 @@ class DenseWriter:
             self._held = []
 
     def _delete_and_list(self, run: list[bytes]) -> list[Pair]:
-        """Deletions come first: what they free can take what comes after."""
+        """Apply a run's deletions, and return its other pairs. Deleting first frees space for those."""
         pairs: list[Pair] = []
         for key in run:
             value = self._changes[key]

@@ -35,7 +35,7 @@ class IncomingFile:
     """Implements api.Incoming."""
 
     def __init__(self, path: Path, new: StoreRecord, map_bytes: int) -> None:
-        """Raises StoreFull, StoreError."""
+        """Create the file, in place of any other at `path`. Raises StoreFull, StoreError."""
         self.path = path
         self.index = new.index
         self._record = new

@@ -143,8 +143,7 @@ class LayeredStore:
 
     @contextmanager
     def spooling(self, prefixes: tuple[bytes, ...]) -> Iterator[Spool]:
-        """Checkpoints that begin meanwhile also write their pairs with these prefixes to a file. One at a time. Raises
-        OSError."""
+        """Make new checkpoints also write their pairs with these prefixes to a file. One at a time. Raises OSError."""
         spool = self._disk.spool = Spool(self._disk.data_path.parent, prefixes)
         try:
             yield spool

@@ -254,7 +254,7 @@ class LmdbStore:
         return IncomingFile(_incoming(self._data), StoreRecord(index, digest), self._map_bytes)
 
     def adopt(self, incoming: IncomingFile) -> None:
-        """See api.Store.adopt. The rename switches atomically from the old state to the new one.
+        """Switch atomically to the incoming state, by a rename (see api.Store.adopt).
 
         LMDB keeps in lock.mdb the number of the last transaction *of this file*. So lock.mdb is removed as well, before the
         rename and after it, in case an external reader has created it in between. Readers keep the old data that they have
@@ -385,7 +385,7 @@ class DiskReader:
                 self._require_open()  # the better explanation of a broken pipe
 
     def get(self, key: bytes) -> bytes | None:
-        """Raises StoreError."""
+        """The value under `key`, or None. Raises StoreError."""
         with self._lock:
             self._require_open()
             with translated(self._path):
@@ -463,7 +463,7 @@ def _incoming(data: Path) -> Path:
 
 
 def _make_directory(directory: Path) -> None:
-    """A missing parent is an error: the store must not appear where a disk is not mounted."""
+    """Create the store's directory, but not its parent: the store must not appear where a disk is not mounted."""
     with translated(directory):
         if not directory.is_dir():
             directory.mkdir(mode=0o700, exist_ok=True)

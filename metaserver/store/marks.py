@@ -60,7 +60,7 @@ def shown(key: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """`state` is the digest of the range's pairs (state_stream.py), `chain` that of all changes up to `index` (chain.py)."""
+    """The digests of a range's pairs (`state`, state_stream.py), and of all changes up to `index` (`chain`, chain.py)."""
 
     index: int
     state: bytes

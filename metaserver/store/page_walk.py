@@ -166,7 +166,7 @@ class PageFile:
             number, depth = _child_at(page, offsets[child]), depth + 1
 
     def span_around(self, key: bytes, before_read: Callable[[int], None]) -> PageSpan:
-        """Of the page that `key` is on, or would be on. `before_read` gets the number of each page, and may raise."""
+        """The key range of the page that `key` is on, or would be on. `before_read` gets each page number, and may raise."""
         number, low, high = self.meta.roots[1], b"", None
         for depth in range(_DEPTH_MAX):
             if (read := self._branches.get(number)) is None:

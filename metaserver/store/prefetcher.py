@@ -86,7 +86,7 @@ class _Rough:
 
 
 def _run(read: Read, txn: ReadTxn) -> int:
-    """In a thread. Returns its page faults."""
+    """Run a read in a thread, and return its page faults."""
     before = _faults()
     with contextlib.suppress(Exception):  # if it has a real cause, the loop meets it too
         read(txn)
@@ -94,7 +94,7 @@ def _run(read: Read, txn: ReadTxn) -> int:
 
 
 class Prefetcher:
-    """For the event loop's thread. It is off until `start`."""
+    """Reads pages of the state ahead in threads. Use it from the event loop's thread. It is off until `start`."""
 
     def __init__(self, store: LayeredStore) -> None:
         self._store = store

@@ -30,7 +30,7 @@ def pack(record: StoreRecord) -> bytes:
 
 
 def parse(path: Path, value: bytes | None) -> StoreRecord:
-    """Raises StoreCorrupt, StoreVersion; `path` is for their texts."""
+    """Decode the store's format record. Raises StoreCorrupt, StoreVersion; `path` is for their texts."""
     if value is None or len(value) < _FIXED.size or value[:4] != _MAGIC:
         raise StoreCorrupt(f"{path} is an LMDB file, but not a KeelFS metadata store: it lacks the format record")
     _, version, index = _FIXED.unpack_from(value)

@@ -28,17 +28,17 @@ _CRC_BYTES: Final = 4
 
 
 class Spool:
-    """`error` says why the file is incomplete."""
+    """A file of the pairs that checkpoints write. `error` says why it is incomplete."""
 
     def __init__(self, directory: Path, prefixes: tuple[bytes, ...]) -> None:
-        """Raises OSError."""
+        """Create an empty spool file. Raises OSError."""
         self.path: Final = directory / f"{_NAME}.{secrets.token_hex(8)}"  # a checkpoint may still write to an earlier one
         self.error: OSError | None = None
         self._prefixes = prefixes
         self.path.touch(0o600)
 
     def add(self, keys: Iterable[bytes], changes: Mapping[bytes, bytes | None]) -> None:
-        """Raises nothing, because the checkpoint must go on."""
+        """Append the changed pairs with the spool's prefixes. Raises nothing, because the checkpoint must go on."""
         pairs = [(key, changes[key]) for key in keys if key.startswith(self._prefixes) and changes[key] is not None]
         if not pairs or self.error is not None:
             return
@@ -71,6 +71,6 @@ def _checked(path: Path, data: bytes, crc: int) -> bytes:
 
 
 def remove_leftovers(directory: Path) -> None:
-    """Those of a server that was killed. Raises OSError."""
+    """Remove the spool files of a server that was killed. Raises OSError."""
     for path in directory.glob(f"{_NAME}*"):
         path.unlink()

@@ -25,7 +25,7 @@ _PIECE_BYTES: Final = 1 << 20
 
 
 def encode(file: Iterable[bytes], changes: Iterable[Change]) -> Iterator[bytes]:
-    """`changes` are in key order."""
+    """Encode an LMDB file and the changes on top of it, which are in key order, as chunks."""
     yield SEPARATOR
     yield from file
     yield SEPARATOR

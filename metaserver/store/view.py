@@ -44,8 +44,8 @@ class BaseData(Protocol):
 
 
 class View:
-    """Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread at a time. Any thread
-    may call `close`."""
+    """The state as of one index. Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread
+    at a time. Any thread may call `close`."""
 
     def __init__(self, source: BaseData, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
         """`changes` must belong to this view alone."""
@@ -83,7 +83,7 @@ class View:
             rest()
 
     def get(self, key: bytes) -> bytes | None:
-        """As ReadTxn. Raises StoreError."""
+        """The value under `key`, or None. Raises StoreError."""
         value = self._changes.get(key, ABSENT)
         return self._source.get(key) if value is ABSENT else value
 
