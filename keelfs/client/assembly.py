@@ -89,11 +89,11 @@ class ClientConfig:
 
     @property
     def cache_owner(self) -> str:
-        """Under this name, a client may lower the limit that it has given a cache directory before. Programs have none."""
+        """The name under which a client may lower the limit that it gave a cache directory before. Programs have none."""
         return ""
 
     def has_cache(self, settings: VolumeSettings) -> bool:
-        """A file:// store is cached only for a group: it is on a disk already."""
+        """Whether the client uses a disk cache. For a file:// store only in a group: its data is on a disk already."""
         return bool(self.cache.limit_bytes) and (
             self.group is not None or not is_local(settings.mirror_store or settings.store_url)
         )
@@ -148,7 +148,7 @@ async def start_data_path(
 def enable_set_aside(
     meta: MetaClient, data: StoreDataPath, files: FileSystem, listed: SetAsideList, top: str = ""
 ) -> SetAsideFiles:
-    """From now on, set files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
+    """Start setting files aside if the volume refuses their changes. `top`: the URL of an attached volume."""
     aside_files = SetAsideFiles(meta, data, files.reopening, files.cache.dirs, listed, top or listed.top)
     files.reopening.aside_files = aside_files
     if isinstance(meta.router, Router):
@@ -276,7 +276,7 @@ class ForeignObjects(ClientError):
 
 
 async def open_store(meta: MetaClient, prefix: str, writer: OwnerId | None) -> VolumeStore:
-    """With presigned URLs, the server checks the ownership record, and the mount that it can reach the store."""
+    """Open and check the volume's store. With presigned URLs only probe it: the server checks the ownership record."""
     urls = UrlSource(meta, time.monotonic)
     if not urls.is_used:
         return await asyncio.to_thread(_open_with_keys, meta.settings, urls, prefix, writer)
@@ -381,7 +381,7 @@ async def _join_group(
 
 
 async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextlib.AsyncExitStack, owner: str) -> BlockCache:
-    """`owner`: see ClientConfig.cache_owner."""
+    """Open the volume's disk cache. `owner`: see ClientConfig.cache_owner."""
     cache = BlockCache(settings, cache_identity(meta.settings, meta.attachment.volume_id), owner)
     stack.callback(cache.close)
     await cache.start()
@@ -389,7 +389,7 @@ async def open_cache(settings: CacheSettings, meta: MetaClient, stack: contextli
 
 
 async def group_seed(cache: BlockCache | None, place: str) -> int:
-    """See `seed_of`. Without the first disk, any number will do."""
+    """The member's seed (`seed_of`) from its first cache disk; a random number without that disk."""
     seed = None if cache is None else await cache.run_on(cache.disks[0], lambda disk: seed_of(disk.directory, place))
     return seed or secrets.randbits(64)
 

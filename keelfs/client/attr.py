@@ -103,7 +103,7 @@ class Attr:
 
 
 def parse(raw: bytes) -> Attr:
-    """Attributes as received. Raises FsError: EIO if they are malformed."""
+    """Wrap received attributes. Raises FsError: EIO if they are malformed."""
     if len(raw) < ATTR_BYTES:
         raise FsError(errno.EIO, f"the metadata service sent {len(raw)} bytes of attributes")
     return Attr(raw)

@@ -165,7 +165,7 @@ class FileSystem:
         return not self.cache.meta.connected
 
     def forget(self, inodes: Sequence[int]) -> None:
-        """The kernel has dropped these inodes and their pages."""
+        """Drop what is remembered about inodes that the kernel has evicted with their pages."""
         pages, attrs = self.cache.pages, self.cache.attrs
         for ino in inodes:
             pages.drop(ino)

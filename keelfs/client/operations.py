@@ -123,7 +123,7 @@ class KernelCache(Protocol):
         only a page that the write keeps locked is left."""
 
     def invalidate_entry(self, parent: int, name: bytes) -> None:
-        """A name has changed: drop it, which detaches the mounts on it, and drop the directory's cached listing."""
+        """Drop a name that has changed, which detaches the mounts on it, and drop the directory's cached listing."""
 
     def expire_directory(self, ino: int) -> None:
         """Look the names of a directory up again when they are used next, and drop its listing. Mounts on them stay."""
@@ -168,7 +168,7 @@ class AttributeOperations(Protocol):
     def setxattr(
         self, ino: int, name: bytes, value: bytes, flags: int, caller: Caller, kill_sgid: bool = False
     ) -> Awaitable[None]:
-        """`kill_sgid`: the caller sets an access ACL and must lose the setgid bit."""
+        """Set an extended attribute. `kill_sgid`: the caller sets an access ACL and must lose the setgid bit."""
 
     def removexattr(self, ino: int, name: bytes, caller: Caller) -> Awaitable[None]: ...
     def getflags(self, ino: int) -> int | Awaitable[int]: ...
@@ -183,15 +183,15 @@ class IoOperations(Protocol):
         self, parent: int, name: bytes, mode: int, umask: int, flags: int, caller: Caller
     ) -> Awaitable[tuple[Attr, Opened]]: ...
     def tmpfile(self, parent: int, mode: int, umask: int, flags: int, caller: Caller) -> Awaitable[tuple[Attr, Opened]]:
-        """O_TMPFILE: create and open a file without a name."""
+        """Create and open a file without a name (O_TMPFILE)."""
 
     def open(self, ino: int, flags: int, caller: Caller) -> Opened | Awaitable[Opened]: ...
     def read(self, ino: int, fh: int, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]: ...
     def write(self, ino: int, fh: int, offset: int, data: memoryview, kill_priv: bool) -> int | Awaitable[int]:
-        """`data` is valid only until this call returns: copy it before awaiting anything."""
+        """Write to a file. `data` is valid only until this call returns: copy it before awaiting anything."""
 
     def lseek(self, ino: int, fh: int, offset: int, whence: int) -> int | Awaitable[int]:
-        """SEEK_DATA and SEEK_HOLE only."""
+        """Find the next data (SEEK_DATA) or hole (SEEK_HOLE)."""
 
     def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]: ...
     def copy_range(
@@ -207,7 +207,7 @@ class LockOperations(Protocol):
 
     def flush(self, ino: int, fh: int, lock_owner: int) -> Awaitable[None] | None: ...
     def release(self, ino: int, fh: int) -> None:
-        """Never fails and never waits: remaining work is done in the background."""
+        """Release a handle. Never fails and never waits: remaining work is done in the background."""
 
     def getlk(self, ino: int, fh: int, lock: LockRange) -> Awaitable[LockRange]:
         """Return the conflicting lock, or the given one with F_UNLCK if there is no conflict."""
@@ -226,7 +226,7 @@ class ListingOperations(Protocol):
 
 
 class Operations(Protocol):
-    """See the module docstring. Every `-> A | Awaitable[A]` is an Answer."""
+    """The calls that a driver makes on a file system. Every `-> A | Awaitable[A]` is an Answer."""
 
     root: int
     acl: bool  # the driver must make the kernel enforce POSIX ACLs
@@ -253,7 +253,7 @@ class Operations(Protocol):
         """Whether the metadata service is unreachable, so that requests wait."""
 
     def looks_again(self, pid: int) -> None:
-        """The kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
+        """Called when the kernel got ESTALE for a system call of this process and is about to repeat the lookups."""
 
     def forget(self, inodes: Sequence[int]) -> None: ...
     def written_before(self, ino: int, fh: int, offset: int, count: int) -> Awaitable[int]:

@@ -94,7 +94,7 @@ class SnapshotCalls(OperationsWrapper):
         meta.events.notification.subscribe(self._notified)
 
     def attach_kernel(self, cache: KernelCache) -> None:
-        """The file system does not get it, and so invalidates nothing, not even after a takeover."""
+        """Keep the kernel's cache here, not in the file system, so that it invalidates nothing even after a takeover."""
         self._kernel = cache
 
     def _unneeded(self, *_: object) -> NoReturn:
@@ -127,7 +127,7 @@ class SnapshotCalls(OperationsWrapper):
     # directories
 
     async def readdir(self, ino: int, fh: int, cookie: int, *, plus: bool) -> Sequence[DirItem]:
-        """Each reader needs a handle of its own, for its window on a directory that is too large for the cache."""
+        """List a directory. Each reader gets its own handle, for its window on a directory too large for the cache."""
         listings = self._files.listings
         fh = self._handle_at(ino, cookie)
         items: Sequence[DirItem] = ()

@@ -25,7 +25,7 @@ _compared: Final = attrgetter(
 
 
 class DiffEntry(NamedTuple):
-    """`path`: from the snapshot's directory, which is "." itself."""
+    """A difference between two trees. `path` starts at the snapshot's directory, which is "." itself."""
 
     path: str
     change: Literal["added", "removed", "modified"]
@@ -77,7 +77,7 @@ async def _changed(at: Snapshots, snapshots: list[pb.SnapshotInfo]) -> set[int]:
 
 
 async def _stat(at: Snapshots, ino: int) -> AttrFields | None:
-    """None for 0, and for a live inode that has just been removed."""
+    """The inode's attributes; None for 0, and for a live inode that has just been removed."""
     try:
         return Attr((await at.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr).fields if ino else None
     except FsError as error:
@@ -87,7 +87,7 @@ async def _stat(at: Snapshots, ino: int) -> AttrFields | None:
 
 
 async def _entries(at: Snapshots, path: bytes, directory: AttrFields | None) -> dict[bytes, AttrFields]:
-    """Empty for anything but a directory."""
+    """The attributes of a directory's entries by name; empty for anything but a directory."""
     found, after = dict[bytes, AttrFields](), 0
     if directory is None or not stat.S_ISDIR(directory.mode):
         return found

@@ -41,8 +41,8 @@ _PAGE: Final = 1024
 
 
 class RestoredFiles(NamedTuple):
-    """`restored`: the files and whole trees that were put back. `removed`: the files and directories that had to go. `undo`:
-    the name of the snapshot that has what was replaced or removed, or empty if nothing was."""
+    """A restore's result. `restored`: the files and whole trees that were put back. `removed`: the files and directories that
+    had to go. `undo`: the name of the snapshot that has what was replaced or removed, or empty if nothing was."""
 
     restored: int
     removed: int
@@ -50,7 +50,7 @@ class RestoredFiles(NamedTuple):
 
 
 class FileRestoreOptions(NamedTuple):
-    """`path` and `to` start at the session's root, which is `top` in the volume. `files` start at `path`; none means all."""
+    """What to restore. `path` and `to` start at the session's root (`top` in the volume), `files` at `path`; none = all."""
 
     top: bytes
     path: bytes
@@ -60,7 +60,7 @@ class FileRestoreOptions(NamedTuple):
 
 
 async def restore(meta: MetaClient, cred: pb.Cred, wanted: FileRestoreOptions) -> RestoredFiles:
-    """Raises FsError, whose detail names the file and the undo snapshot."""
+    """Restore files from a snapshot. Raises FsError, whose detail names the file and the undo snapshot."""
     if (terms := meta.terms).squash:
         cred = pb.Cred(uid=terms.users[0], gid=terms.groups[0], groups=terms.groups, enforce=True)
     tree, path = _Tree(meta, cred), _names(wanted.path)
@@ -97,7 +97,7 @@ def _names(path: bytes) -> _Names:
 
 
 def _outermost(files: list[_Names]) -> list[_Names]:
-    """Without those that are inside another one."""
+    """The paths that are not inside another one."""
     kept: list[_Names] = []
     for names in sorted(files):
         if not kept or names[: len(kept[-1])] != kept[-1]:
@@ -173,7 +173,7 @@ class _Tree(NamedTuple):
         return found
 
     async def xattrs(self, attr: Attr) -> dict[bytes, bytes]:
-        """Those that the user may set, with the ACLs."""
+        """The inode's extended attributes that the user may set, with the ACLs."""
         if lacks_xattrs(attr):
             return {}
         names = (await self.meta.read(pb.Request(listxattr=pb.ListXattr(ino=attr.ino)))).data.split(b"\0")
@@ -277,7 +277,7 @@ class _Walk:
             self._links[old.ino] = ino
 
     async def _replace(self, old: Attr, parent: int, name: bytes, path: bytes) -> None:
-        """Programs find one version or the other, and never no file."""
+        """Replace a file atomically by its old version, so that programs always find one version or the other."""
         staged = STAGED + b"%x" % _original(old)  # the same in each run, which so removes what a crash has left
         with self._about(path):
             await self._save()
@@ -345,7 +345,7 @@ class _Walk:
         self.undo = name
 
     async def _require_saved(self, parent: int, name: bytes) -> None:
-        """EBUSY unless the undo snapshot has the data that this name has now."""
+        """Raise EBUSY unless the undo snapshot has the data that this name has now."""
         await self._save()
         parents = namespace.number_in(self._undo_slot, parent), parent
         saved, live = await asyncio.gather(*[self._tree.lookup(one, name) for one in parents])

@@ -27,9 +27,9 @@ class SnapshotRequests(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class SnapshotDetails:
-    """`size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes` are the old versions that are
-    charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of the schedule that created
-    it. `former_path`: from the volume's root, if its directory was removed or moved since; otherwise empty."""
+    """A snapshot for users. `size` (bytes), `files` and `directories` describe its tree. `kept_bytes` and `kept_inodes`: the
+    old versions charged to it. Deleting it frees `frees` bytes, or at least as many if `frees_more`. `period`: of its schedule.
+    `former_path`: from the volume's root, if its directory was removed or moved since; otherwise empty."""
 
     name: str
     created_ns: int
@@ -48,8 +48,8 @@ class SnapshotDetails:
 
 @dataclass(frozen=True, slots=True)
 class Snapshots:
-    """Those at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none. Methods
-    raise FsError."""
+    """The snapshots at `path`, which starts at the volume's root with "/". `ino` is the directory there, or 0 if there is none.
+    Methods raise FsError."""
 
     meta: SnapshotRequests
     cred: pb.Cred
@@ -57,7 +57,7 @@ class Snapshots:
     ino: int
 
     async def create(self, name: bytes, period: str = "") -> int:
-        """Returns the snapshot's number."""
+        """Create a snapshot, and return its number."""
         create = pb.CreateSnapshot(ino=self._directory(), name=name, path=self.path, period=period, cred=self.cred)
         return (await self.meta.change(pb.Request(create_snapshot=create))).first
 

@@ -88,7 +88,7 @@ class VolumeUrl:
 
     @property
     def may_name_snapshot(self) -> bool:
-        """Only the servers know for sure."""
+        """Whether the path may lead into a snapshot. Only the servers know for sure."""
         return b"@" in self.subdir or b".snapshots" in self.subdir.split(b"/")
 
     def __str__(self) -> str:
@@ -112,7 +112,7 @@ class BelowJunction(ClientError):
         return replace(url, volume=self.target, subdir=b".snapshots/" + rest[1:] if rest[:1] == b"@" else rest[1:])
 
     def respelled(self, word: str) -> str:
-        """The same for a word of a command line, which stays as it is otherwise."""
+        """Apply `follow` to a word of a command line. A word that is no such URL stays as it is."""
         try:
             return str(self.follow(VolumeUrl.parse(word)) or word)
         except ClientError:

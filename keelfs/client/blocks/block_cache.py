@@ -39,7 +39,7 @@ _log = get_logger(__name__)
 
 
 class BlockCache:
-    """For the event loop. `identity` and `owner`: see CacheDisk."""
+    """The cache's disks, as the event loop uses them. `identity` and `owner`: see CacheDisk."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class BlockCache:
 
     @property
     def limit_bytes(self) -> int:
-        """Of the directories. Another process may have raised it."""
+        """The total limit of the cache's directories. Another process may have raised it."""
         return sum(disk.usage.limit for disk in self.disks)
 
     @property
@@ -82,7 +82,7 @@ class BlockCache:
 
     @property
     def disks_full(self) -> int:
-        """Those that keep nothing new, because others have filled them."""
+        """The number of disks that keep nothing new, because others have filled them."""
         return sum(disk.space.is_full for disk in self.disks)
 
     async def start(self) -> None:
@@ -115,7 +115,7 @@ class BlockCache:
         return self._drives[self.disks.index(disk)].run(work)
 
     def close(self) -> None:
-        """Waits for no disk. Calls that are under way end with None."""
+        """Close the cache without waiting for any disk. Calls that are under way end with None."""
         self._watchdog.cancel()
         for drive in self._drives:
             drive.close()

@@ -17,8 +17,8 @@ _PERCENT: Final = re.compile(r"\s*(?:0|(\d{1,2}(?:\.\d+)?)\s*%)\s*", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class CacheSettings:
-    """The directories have equal parts of `limit_bytes`; 0 is no cache. `free_share` of each disk's bytes and inodes stays
-    free. The first directory also holds a group member's seed, and passthrough copies."""
+    """A disk cache's settings. The directories have equal parts of `limit_bytes`; 0 is no cache. `free_share` of each disk's
+    bytes and inodes stays free. The first directory also holds a group member's seed, and passthrough copies."""
 
     directories: tuple[Path, ...]
     limit_bytes: int
@@ -26,7 +26,7 @@ class CacheSettings:
 
 
 def parse_directories(text: str) -> tuple[Path, ...]:
-    """Absolute paths, each once. Raises ClientError."""
+    """Parse a list of cache directories into distinct absolute paths. Raises ClientError."""
     names = text.split(SEPARATOR)
     if not all(names):
         raise ClientError(f"the list of cache directories {text!r} has an empty entry", exit_code=ExitCode.USAGE)
@@ -36,7 +36,7 @@ def parse_directories(text: str) -> tuple[Path, ...]:
 
 
 def parse_free_share(text: str) -> float:
-    """From a percentage. Raises ClientError."""
+    """Parse a percentage into a fraction. Raises ClientError."""
     if (found := _PERCENT.fullmatch(text)) is None:
         raise ClientError(f"cache_free: {text!r} is not a percentage; write for example 10% or 0", exit_code=ExitCode.USAGE)
     return float(found[1] or 0) / 100

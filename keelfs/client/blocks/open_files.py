@@ -27,21 +27,21 @@ _CLOSING_THREADS: Final = 4
 
 
 class CacheFile(NamedTuple):
-    """Offsets and lengths are those of ObjectStore.get. `trailer`: if a reader has verified it."""
+    """An open file of the cache. Offsets and lengths are those of ObjectStore.get. `trailer`: if a reader has verified it."""
 
     fd: int
     size: int
     trailer: Trailer | None = None
 
     def read_now(self, offset: int, length: int) -> Buffer:
-        """Raises OSError for bytes that are not in the page cache."""
+        """Read without blocking. Raises OSError for bytes that are not in the page cache."""
         start, data = self._buffer(offset, length)
         if pread_nowait(self.fd, data, start) < len(data):
             raise BlockingIOError
         return data
 
     def read(self, offset: int, length: int) -> Buffer:
-        """Blocks. Raises OSError or BlockCorrupt."""
+        """Read a range, blocking if necessary. Raises OSError or BlockCorrupt."""
         start, data = self._buffer(offset, length)
         if os.preadv(self.fd, (data,), start) < len(data):
             raise BlockCorrupt("the file was cut short")
@@ -53,7 +53,7 @@ class CacheFile(NamedTuple):
 
 
 class OpenCacheFiles:
-    """A disk's threads call `leave`. All other methods, and the files of `get`, are for the event loop."""
+    """The open cache files. A disk's threads call `leave`; other methods, and the files of `get`, are for the event loop."""
 
     def __init__(self, block_bytes: int, descriptors: int) -> None:
         """`descriptors`: how many the process may have."""

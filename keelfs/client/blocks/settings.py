@@ -25,7 +25,7 @@ class StoreLimits:
 
 @dataclass(frozen=True, slots=True)
 class DataSettings:
-    """`buffer_bytes` limits memory use. Data that is not uploaded yet may take two thirds; reads use what that leaves."""
+    """The data path's settings. Data not yet uploaded may take two thirds of `buffer_bytes`; reads get the rest."""
 
     volume: str  # the first part of the key of every object written
     block_bytes: int = 4 * MIB
@@ -52,7 +52,7 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """In a burst of new files (lease/batcher.py), larger ones go to packs, unless the inline size is above its default."""
+        """The size above which files of a burst (lease/batcher.py) go to packs. An inline size above its default wins."""
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 
     @property
@@ -61,7 +61,7 @@ class DataSettings:
 
     @property
     def requests_max(self) -> int:
-        """Reads from the store at a time. A fast link needs many, and a larger buffer to hold them."""
+        """The limit of concurrent reads from the store. A fast link needs many, and a larger buffer to hold them."""
         return min(max(self.buffer_bytes // (2 * self.block_bytes), 32), 512)
 
     @property

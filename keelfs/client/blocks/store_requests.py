@@ -51,7 +51,7 @@ class Hedging:
         self._saved = _SAVED_MAX
 
     def late_s(self, size: int) -> float:
-        """For a request of about `size` bytes."""
+        """The time after which a request of about `size` bytes counts as late."""
         peers = self._durations_s[_size_class(size)]
         if len(peers) < _PEERS_MIN:
             return _LATE_ALONE_S
@@ -71,14 +71,13 @@ class Hedging:
 
 
 def _size_class(size: int) -> int:
-    """Sizes within a factor of four are peers. Below 256 KiB, the round trip matters and the size does not."""
+    """The class of sizes within a factor of four. Below 256 KiB, the round trip matters and the size does not."""
     return ((size >> 18).bit_length() + 1) // 2
 
 
 class StoreRequests:
-    """`workers` should have more than `at_once` threads: a request that has lost a race keeps its thread until it ends.
-
-    With a `timeout_s` of 0, a request gets one attempt, however long that takes."""
+    """Sends and retries requests to the store. `workers` should have more than `at_once` threads: a request that has lost a
+    race keeps its thread until it ends. With a `timeout_s` of 0, a request gets one attempt, however long that takes."""
 
     def __init__(self, workers: Workers, clock: Clock, *, at_once: int, timeout_s: float, pace: Pace | None = None) -> None:
         self.workers = workers

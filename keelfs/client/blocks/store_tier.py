@@ -104,7 +104,7 @@ class StoreTier:
         return BlockData(span.start, segments.payload, segments, is_from_store=True)
 
     def _load_in_place(self, key: str, span: BlockSpan, *, look: bool) -> BlockData | None:
-        """From an imported object; None if the block is not in one. A reference cannot replace an encrypted block."""
+        """Read a span from an imported object; None if the block is not in one. An encrypted block never is."""
         if self._in_place is None or not self._codec.is_plain(self._objects.block(key)):
             return None
         data = self._in_place.read_in_place(key, span.start, span.end - span.start, look=look)

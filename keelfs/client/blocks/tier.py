@@ -26,7 +26,7 @@ class BlockSpan(NamedTuple):
     end: int
 
     def widened(self, unit: int, size: int) -> BlockSpan:
-        """To multiples of `unit`, in a block of `size` bytes."""
+        """The span extended to multiples of `unit`, within a block of `size` bytes."""
         return BlockSpan(self.start - self.start % unit, min(self.end + -self.end % unit, size))
 
     @property
@@ -75,7 +75,7 @@ class Fetch:
             call(self.need)
 
     def note_need(self, need: BlockNeed) -> None:
-        """A program has begun to wait for the fetch. Only the first counts."""
+        """Record that a program has begun to wait for the fetch. Only the first one counts."""
         if self.need is None:
             self.need = need
             for call in self._waiting:

@@ -42,7 +42,7 @@ class FilePosition(NamedTuple):
 
 @dataclass(slots=True, repr=False)
 class Urls:
-    """See meta.proto's BlockUrls. Without `get`, only the server may read the block."""
+    """A block's presigned URLs (meta.proto's BlockUrls). Without `get`, only the server may read the block."""
 
     get: tuple[str, ...]
     put: tuple[str, ...]
@@ -62,7 +62,7 @@ async def renewing_urls(request: Callable[[], Awaitable[T]]) -> T:
 
 
 class UrlSource:
-    """For one mount. Only `known` may be called from other threads. `clock`: monotonic seconds."""
+    """One mount's cache of presigned URLs. Only `known` may be called from other threads. `clock`: monotonic seconds."""
 
     def __init__(self, client: MetaClient, clock: Callable[[], float]) -> None:
         self._client = client
@@ -81,7 +81,7 @@ class UrlSource:
         return urls if urls is not None and not urls.is_refused and self._clock() < urls.until_s else None
 
     def clear(self) -> None:
-        """The volume may have other stores now."""
+        """Forget all URLs, because the volume may have other stores now."""
         self._known.clear()
 
     async def for_probe(self, *, writing: bool) -> str:
@@ -124,7 +124,7 @@ class UrlSource:
         return await asyncio.gather(*map(part, range(start, start + length, READ_BYTES_MAX)))
 
     async def _ask_of_file(self, request: Callable[[], pb.Request], what: str) -> pb.Response:
-        """Under a lease, the server may not have the file's newest extents yet."""
+        """Ask about a file's object. If it is missing, send the journal and ask again: the server may lack new extents."""
         try:
             return await self._ask(request(), what)
         except ObjectMissing:

@@ -39,7 +39,7 @@ class AttrCache:
         self.tick = 0  # save this when sending a request, and pass it to `put`
 
     def pin(self, ino: int) -> None:
-        """A program reads the file. Snapshots are left out, because their inode numbers are used again."""
+        """Pin the attributes of a file that a program reads. Not in snapshots, whose inode numbers are used again."""
         if ino not in self.pinned and len(self.pinned) < PINNED_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
             self.pinned[ino] = attr.raw
 
@@ -74,7 +74,7 @@ class AttrCache:
         return not self._overtakes.hit(ino, tick)
 
     def drop(self, ino: int) -> None:
-        """Another mount changed the inode."""
+        """Invalidate an inode that another mount has changed, and the answers about it that are under way."""
         self._retire(self.get(ino))
         self._attrs.drop(ino)
         self.pinned.pop(ino, None)
@@ -82,7 +82,7 @@ class AttrCache:
         self.tick = self._overtakes.tick
 
     def forget(self, last: Attr) -> None:
-        """This mount removed the inode; `last` are its final attributes."""
+        """Drop an inode that this mount has removed; `last` are its final attributes."""
         self._retire(last)
         self._attrs.drop(last.ino)
         self.pinned.pop(last.ino, None)

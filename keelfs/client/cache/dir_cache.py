@@ -60,18 +60,18 @@ class DirCache:
         return found
 
     def made(self, ino: int) -> None:
-        """This mount created the directory, so it is empty."""
+        """Cache a directory that this mount has just created as empty."""
         self.at(ino).made()
 
     def drop(self, ino: int) -> None:
-        """The directory was removed."""
+        """Drop a directory that was removed."""
         self.pinned.pop(ino, None)
         found = self._dirs.pop(ino, None)
         if found is not None:
             found.forget()
 
     def forget(self, ino: int) -> None:
-        """Any entry of the directory may be outdated."""
+        """Forget all cached entries of a directory, since any may be outdated."""
         self.pinned.pop(ino, None)
         for found in filter(None, (self._dirs.get(ino), *self._windows.get(ino, ()))):
             found.forget()
@@ -90,7 +90,7 @@ class DirCache:
     # changes
 
     def set(self, parent: int, item: DirItem) -> None:
-        """This mount created `item` or moved it here."""
+        """Cache an entry that this mount has created or moved here."""
         if parent in self.pinned:
             self.pinned[parent].pop(item.name, None)
         found = self.at(parent)
@@ -106,7 +106,7 @@ class DirCache:
                     window.doubt_name(item.name)
 
     def remove(self, parent: int, name: bytes) -> DirItem | None:
-        """This mount removed the name. Returns the cached entry, if any."""
+        """Drop a name that this mount has removed. Returns the cached entry, if any."""
         if parent in self.pinned:
             self.pinned[parent].pop(name, None)
         if self._windows:
@@ -121,7 +121,7 @@ class DirCache:
         return item
 
     def doubt(self, parent: int, name: bytes) -> None:
-        """The cached entry for this name may be outdated."""
+        """Mark the cached entry for this name as possibly outdated."""
         if parent in self.pinned:
             self.pinned[parent].pop(name, None)
         found = self._dirs.get(parent)
@@ -137,7 +137,7 @@ class DirCache:
         return [*{*self._dirs, *self._windows}]
 
     def places(self) -> Iterator[Place]:
-        """Former names, and then the cached ones. The cache may change during the iteration."""
+        """Yield the former names, and then the cached ones. The cache may change during the iteration."""
         yield from (*self._in_use, *self._removed)
         for found in list(self._dirs.values()):
             if namespace.is_list(found.ino):  # no directory has it among its names
@@ -145,7 +145,7 @@ class DirCache:
             yield from (_place(found.ino, item) for item in list(found.names.values()))
 
     def clear(self, open_files: Container[int] = ()) -> None:
-        """`places` keeps the names of directories and open files: programs go on using them without a lookup."""
+        """Empty the cache. `places` keeps the names of directories and open files, which programs use without a lookup."""
         for found in self._dirs.values():
             used = [item for item in found.names.values() if item.type == DIRECTORY_TYPE or item.ino in open_files]
             self._in_use.extend([_place(found.ino, item) for item in used])
@@ -159,7 +159,7 @@ class DirCache:
     # eviction
 
     def grown(self, directory: CachedDirectory, entries: int) -> None:
-        """`directory` grew by about `entries`. Windows limit their own size."""
+        """Account for about `entries` new entries, and make room if necessary. Windows limit their own size."""
         if self._dirs.get(directory.ino) is not directory:
             return
         if len(directory.names) > self.huge:

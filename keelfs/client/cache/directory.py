@@ -35,7 +35,7 @@ _HOLES_MIN: Final = 64
 
 @dataclass(slots=True, eq=False)
 class CachedDirectory:
-    """`base`: the listing begins after this cookie."""
+    """The cached entries of one directory. Its listing begins after the cookie `base`."""
 
     ino: int
     base: int = 0
@@ -85,7 +85,7 @@ class CachedDirectory:
         self._place(item)
 
     def remove(self, name: bytes) -> DirItem | None:
-        """The name does not exist (any more). Returns the cached entry, if any."""
+        """Record that the name does not exist. Returns the cached entry, if any."""
         item = self.names.pop(name, None)
         if item is not None:
             self._unplace(item, 0)
@@ -96,7 +96,7 @@ class CachedDirectory:
         return item
 
     def doubt_name(self, name: bytes) -> None:
-        """Another client may have created, replaced or removed the name."""
+        """Mark a name as unknown, because another client may have created, replaced or removed it."""
         item = self.names.pop(name, None)
         if item is not None:
             self._unplace(item, 0)
@@ -130,7 +130,7 @@ class CachedDirectory:
     # requests under way
 
     def ask(self) -> int:
-        """A request about this directory is being sent. Returns the tick to pass to `marks.hit`."""
+        """Count a request about this directory that is being sent. Returns the tick to pass to `marks.hit`."""
         self.asking += 1
         return self.marks.tick
 
@@ -140,7 +140,7 @@ class CachedDirectory:
             self.marks.quiet()
 
     def changed(self, name: bytes) -> None:
-        """This mount changed the name: answers to earlier requests may be outdated."""
+        """Mark the answers under way as outdated for a name that this mount has changed."""
         if self.asking:
             self.marks.mark(name)
 
@@ -172,7 +172,7 @@ class CachedDirectory:
         return found
 
     def withhold(self, item: DirItem) -> None:
-        """The listing lacks this entry, which may be outdated. It must have no attributes, or the kernel would cache it."""
+        """Keep a doubtful entry that the listing lacks. It must have no attributes, or the kernel would cache it."""
         if self._torn and item.cookie:
             self._withheld[item.cookie] = item
 
@@ -205,7 +205,7 @@ class CachedDirectory:
         return len(self._cookies) - bisect_right(self._cookies, cookie)
 
     def page_done(self, last_cookie: int, eof: bool) -> None:
-        """All entries of a page were added with `set`, in order; `last_cookie` is that of the last one."""
+        """Advance the cursor to `last_cookie`, after all entries of a page were added in order with `set`."""
         if not eof:
             self.cursor = max(self.cursor, last_cookie)
             return
@@ -218,7 +218,7 @@ class CachedDirectory:
             self._unsettled = set()
 
     def made(self) -> None:
-        """The directory is new and empty."""
+        """Mark the listing of a new, empty directory as complete."""
         self.complete = True
         self.cursor = END
 
@@ -234,7 +234,7 @@ class CachedDirectory:
         self.marks.mark_all()
 
     def shed(self) -> None:
-        """There are too many names to cache: keep only a filter that tells which names do not exist."""
+        """Drop the names, which are too many to cache, and keep only a filter that tells which names do not exist."""
         if self.complete:
             self.filter = NameFilter(self.names)
             for name in self.doubt:

@@ -32,7 +32,7 @@ _SUBDIRECTORIES_MAX: Final = 16
 
 @dataclass(slots=True)
 class ListingProgress:
-    """Of a directory: its entries up to the cookie `cursor` have come with their chunks."""
+    """How far the lookahead is in a directory: its entries up to the cookie `cursor` have come with their chunks."""
 
     cursor: int = 0
     subdirectories: list[int] = field(default_factory=list)  # those that nobody has looked into yet
@@ -88,7 +88,7 @@ class Lookahead:
         return found[1] if found is not None and found[0] == attr.raw else None
 
     def take(self, attr: Attr) -> bytes | None:
-        """The same for a program's first read of the file."""
+        """Remove and return what `peek` would, for a program's first read of the file. This allows more lookahead."""
         now_s, found = self._clock(), self._files.pop(attr.ino, None)
         if found is not None:
             self._bytes -= len(found[1]) + _FILE_BYTES

@@ -23,7 +23,7 @@ class Overtakes(Generic[K]):
         self._marked: dict[K, int] = {}
 
     def mark(self, key: K) -> None:
-        """Answers to all requests about `key` sent so far are out of date."""
+        """Mark the answers to all requests about `key` sent so far as out of date."""
         self.tick = tick = self.tick + 1
         if len(self._marked) >= MARKS_MAX:
             self._marked = {}
@@ -45,6 +45,6 @@ class Overtakes(Generic[K]):
         return tick < self._floor
 
     def quiet(self) -> None:
-        """No requests are under way: drop the marks."""
+        """Drop the marks, when no requests are under way."""
         if self._marked:
             self._marked = {}

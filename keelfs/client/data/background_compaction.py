@@ -53,8 +53,6 @@ class CompactedFiles(Protocol):
 
 
 class BackgroundCompaction:
-    """See the module docstring."""
-
     def __init__(self, path: CompactedFiles, clock: Clock) -> None:
         self._path = path
         self._clock = clock
@@ -65,7 +63,7 @@ class BackgroundCompaction:
         self.gain = Gain()
 
     def written(self, ino: int, slices: Sequence[SliceToCommit], replaced_bytes: int) -> None:
-        """These slices were committed and replaced `replaced_bytes`."""
+        """Count committed slices and the bytes that they replaced, and consider a compaction if there are many."""
         if not replaced_bytes and slices[0].data:
             return  # a small file: the most frequent case, with nothing to gain
         file = self._files.get(ino)
@@ -79,7 +77,7 @@ class BackgroundCompaction:
             self._look(ino, file, EXTENTS_NOW, BYTES_NOW)
 
     def closed(self, ino: int) -> None:
-        """The file is no longer open on this mount."""
+        """Consider compacting a file that is no longer open on this mount."""
         file = self._files.get(ino)
         if file is not None:
             self._look(ino, file, EXTENTS_CLOSED, BYTES_CLOSED)

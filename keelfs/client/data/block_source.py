@@ -51,7 +51,7 @@ class _Running:
 
 
 class BlockSource:
-    """`disk`: the disk cache, if `tier` is it or leads to it. `background` owns tasks until `close`."""
+    """Reads blocks. `disk`: the disk cache, if `tier` is it or leads to it. `background` owns tasks until `close`."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class BlockSource:
         self.memory_hits = self.memory_misses = 0
 
     def read_now(self, ref: BlockRef, start: int, length: int) -> memoryview | None:
-        """`length` bytes at `start` of a block, or None if that would have to wait."""
+        """Read `length` bytes at `start` of a block; None if that would have to wait."""
         run = self._memory.find(ref, start)
         if run is None or run.end < start + length:
             self.memory_misses += 1
@@ -95,7 +95,7 @@ class BlockSource:
         *,
         unit: int = 0,
     ) -> list[memoryview]:
-        """`length` bytes at `start` of a block. Raises FsError or ObjectMissing.
+        """Read `length` bytes at `start` of a block. Raises FsError or ObjectMissing.
 
         `unit`: more of the block will be needed soon, so fetch aligned pieces of this size; 0 for a random read.
         `packed`: the file's extent, if the block is a pack of small files. `place`: the first byte's inode and offset, which

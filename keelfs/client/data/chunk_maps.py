@@ -20,7 +20,7 @@ HOLE: Final = ChunkMap((), {})
 
 
 class ChunkMaps:
-    """`on_attr` receives the attributes that come with the maps."""
+    """A file's cached chunk maps. `on_attr` receives the attributes that come with them."""
 
     def __init__(self, ino: int, version: int, service: MetaSliceService, on_attr: Callable[[Attr], None]) -> None:
         self._ino = ino

@@ -136,8 +136,8 @@ def _stays(one: SliceExtent, live: Counter[int], block_bytes: int) -> bool:
 def _part(
     part: Sequence[SliceExtent], live: Counter[int], stay: set[int], packs: set[int], block_bytes: int, worth: Worth
 ) -> CompactionPlan | None:
-    """`stay`: slices of which an extent stays, so that copying the rest frees nothing. All extents in one of the shared
-    `packs` count as one."""
+    """Plan the compaction of one part of a chunk; None if it gains too little. `stay`: slices of which an extent stays, so that
+    copying the rest frees nothing. All extents in one of the shared `packs` count as one."""
     moved = [one for one in part if not _stays(one, live, block_bytes)]
     if not moved:
         return None

@@ -89,17 +89,17 @@ class FileData(Protocol):
         """Set the map of chunk 0, which Open returned together with the attributes of the last `refresh` (or of `file`)."""
 
     def seek(self, offset: int, whence: int) -> int | Awaitable[int]:
-        """SEEK_DATA and SEEK_HOLE, exact: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
+        """Find the next data or hole exactly: allocated but unwritten space is a hole, as on ext4. Raises FsError(ENXIO)."""
 
     def relieve(self, offset: int) -> Awaitable[bool]:
-        """After EFBIG: compact the chunk at `offset`, if it has too many extents. Returns whether to try again."""
+        """Compact the chunk at `offset` after EFBIG, if it has too many extents. Returns whether to try again."""
 
     def unsaved(self) -> Iterator[DraftPiece]:
         """The dirty data, oldest first. Reading it takes no request to the metadata service."""
 
     def stop_commits(self) -> None:
-        """The session under which the dirty data was written has ended. Never commit this data, not even in a running flush,
-        because others may have used the file since. It stays readable until `close`; every flush fails."""
+        """Never commit the dirty data, not even in a running flush: its session has ended, and others may have used the file
+        since. It stays readable until `close`; every flush fails."""
 
     def discard(self) -> Awaitable[object]:
         """Wait for the commit under way, then discard all dirty data. The caller keeps writers away."""

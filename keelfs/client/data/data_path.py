@@ -45,7 +45,7 @@ class ReadObserver(Protocol):
     """Learns from readers (warmup/learning.py)."""
 
     def missed(self, file: StoredFile, offset: int, ref: BlockRef) -> None:
-        """A read at `offset` waits for a block that the disk cache lacks."""
+        """Called when a read at `offset` waits for a block that the disk cache lacks."""
 
     def closed(self, ino: int) -> None: ...
 
@@ -172,7 +172,7 @@ class StoreDataPath:
             self._alarm.set(_TICK_S)
 
     def _pressed(self) -> None:
-        """The buffer is full and nothing is being uploaded: flush the oldest file."""
+        """Flush the oldest file, because the buffer is full and nothing is being uploaded."""
         for file in self._due_s:
             if file not in self._flushing:
                 self._flush_in_background(file)

@@ -45,7 +45,7 @@ def poll_s(sessions: int) -> float:
 
 
 class DeleteWorker:
-    """Call `start`, then `wake` whenever slices may be waiting (the event `deletes_waiting`), and finally `close`."""
+    """Deletes queued slices. Call `start`, then `wake` at each event `deletes_waiting`, and finally `close`."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class DeleteWorker:
         self._task = asyncio.create_task(self._run(), name="delete worker")
 
     def wake(self) -> None:
-        """Slices may be waiting. Never blocks."""
+        """Make the worker look for waiting slices now. Never blocks."""
         self._woken.set()
 
     async def close(self) -> None:

@@ -38,7 +38,7 @@ _WRITE_BACK_EXTENTS_MAX: Final = 64
 
 
 class DirtyFile:
-    """See the module docstring. The caller checks sizes and positions."""
+    """A file's dirty data. The caller checks sizes and positions."""
 
     def __init__(self, block_bytes: int, inline_bytes: int) -> None:
         self._block_bytes = block_bytes

@@ -65,7 +65,7 @@ class DirtyExtent:
         return grown
 
     def _put_in_block(self, number: int, start: int, part: memoryview) -> None:
-        """A block grows with its data, until it is likely to become full. Then it moves to a buffer that fits its object."""
+        """Copy data into a block. The block grows until it is likely to fill, then moves to a buffer that fits its object."""
         block, end = self.blocks[number], start + len(part)
         assert block is not None
         if type(block) is bytearray:
@@ -119,7 +119,7 @@ class DirtyExtent:
 
     @property
     def is_durable(self) -> bool:
-        """For a closed extent: whether nothing is left to upload."""
+        """Whether a closed extent has nothing left to upload."""
         return self.is_inline or not any(self.blocks)
 
     def __repr__(self) -> str:
@@ -131,16 +131,16 @@ class DirtyExtent:
 
     @property
     def is_inline(self) -> bool:
-        """For a closed extent: whether the commit carries its data."""
+        """Whether the commit carries this closed extent's data."""
         return not self.frozen
 
     def contents(self) -> bytes:
-        """For an inline extent: the bytes to commit."""
+        """The bytes to commit for an inline extent."""
         return b"".join(block for block in self.blocks if block is not None)[: self.use]
 
 
 class Pack:
-    """See the module docstring. For uploads it has the same interface as a DirtyExtent."""
+    """Small dirty extents that share a slice. For uploads it has the same interface as a DirtyExtent."""
 
     __slots__ = ("_held", "blocks", "digests", "error", "extents", "failed", "size", "slice", "unsure", "uploads")
 

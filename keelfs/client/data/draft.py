@@ -30,8 +30,8 @@ class DraftPiece(NamedTuple):
 
 @dataclass(slots=True)
 class Draft:
-    """`attr` has the size, owner and mode. `pieces` are sorted and disjoint; gaps are holes. `why`: the volume's refusal.
-    `lacks_base`: what the file had before is not known. `is_torn`: some pieces could not be read."""
+    """A refused file's contents. `attr` has the size, owner and mode. `pieces` are sorted and disjoint; gaps are holes. `why`:
+    the refusal. `lacks_base`: what the file had before is not known. `is_torn`: some pieces could not be read."""
 
     attr: Attr
     why: str
@@ -86,7 +86,7 @@ class Draft:
 
     @property
     def reason(self) -> str:
-        """`why`, and in what the copy differs from the file that its program wrote."""
+        """The text of `why`, plus how the copy differs from the file that its program wrote."""
         own = sum(one.end - one.start for one in self.pieces if one.is_own)
         if self.is_torn or (self.lacks_base and own < self.size):
             return f"{self.why}; the copy is incomplete, and has zeros for the bytes that could not be read"

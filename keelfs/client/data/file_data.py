@@ -237,7 +237,7 @@ class StoredFile:
         return (small and self._commit_small(small)) or await self._writer.flush()
 
     def _commit_small(self, small: SmallWrites) -> Attr | None:
-        """None: the commit would have to wait, or is refused."""
+        """Commit small writes locally; None if the commit would have to wait, or is refused."""
         log, size = self._log, len(small.data)
         if log is not None:
             log.commits(log.mark, 0)
@@ -293,7 +293,7 @@ class StoredFile:
         return self._writer.discard()
 
     def close(self) -> Awaitable[None] | None:
-        """Leaves no reference cycle in a file that was only read: a mount collects cycles rarely, and each keeps 3 kB."""
+        """Close the file. One that was only read leaves no reference cycle: cycles are collected rarely, and cost 3 kB."""
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()
@@ -359,7 +359,7 @@ class StoredFile:
             self._committed = size
 
     def forget_maps(self) -> None:
-        """The contents are unchanged but stored elsewhere: drop the maps."""
+        """Drop the chunk maps, because the unchanged contents are stored elsewhere now."""
         self._maps.drop(self._maps.version)
 
     def _committed_now(self, attr: Attr, slices: Sequence[SliceToCommit], moved: bool) -> None:

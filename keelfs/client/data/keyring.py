@@ -32,7 +32,7 @@ _log = get_logger(__name__)
 
 
 class Keyring:
-    """Without a `source`, the codec handles only plain blocks. `clock`: monotonic seconds."""
+    """A volume's data keys. Without a `source`, the codec handles only plain blocks. `clock`: monotonic seconds."""
 
     def __init__(self, settings: VolumeSettings, source: KeySource | None, clock: Callable[[], float] = time.monotonic) -> None:
         self.codec = Codec()
@@ -48,7 +48,7 @@ class Keyring:
 
     @property
     def data_keys(self) -> Mapping[str, bytes]:
-        """By id, oldest first."""
+        """The unwrapped data keys by id, oldest first."""
         return self._opened
 
     @property

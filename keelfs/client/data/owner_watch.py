@@ -29,7 +29,7 @@ _log = get_logger(__name__)
 
 
 async def watch_owner(meta: MetaClient, store: VolumeStore, volume: str) -> None:
-    """Runs until it is cancelled."""
+    """Check the store's ownership records and report a foreign owner to the leader, until cancelled."""
     foreign: pb.StoreOwner | None = None
     looking: asyncio.Future[list[pb.StoreOwner | None]] | None = None
     while True:

@@ -62,7 +62,7 @@ class PresignedStore:
         return self._get(urls, self._order(urls)[::-1], key, offset, length)
 
     def probe(self, reading: str = "") -> None:
-        """Raises only if no store works."""
+        """Try to read from each store, and raise only if none works."""
         urls, failures = self._urls(reading).get, []
         for url in urls:
             try:
@@ -112,7 +112,7 @@ class PresignedStore:
         raise failure or ObjectMissing(key)
 
     def _refused(self, urls: Urls, error: ObjectDenied) -> ObjectStoreError:
-        """The URL may have expired early. Or the server's keys were replaced, and it may take a moment to get the new ones."""
+        """Mark URLs as refused, and return an error that leads to a retry: they may have expired, or the keys changed."""
         urls.is_refused = True
         why = f"{error}; check the keys and the clock of the metadata server"
         return ObjectStoreError(why, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(why)

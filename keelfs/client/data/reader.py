@@ -98,7 +98,7 @@ class Reader:
         self._mapping: asyncio.Task[None] | None = None
 
     def read(self, offset: int, size: int) -> Sequence[Buffer] | Awaitable[Sequence[Buffer]]:
-        """See FileData.read."""
+        """Read a range of the file, as FileData.read specifies."""
         end, committed = self._sizes()
         size = min(size, end - offset)
         if size <= 0:
@@ -191,7 +191,7 @@ class Reader:
         return parts
 
     def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Wanted]:
-        """A shortcut for most reads of large files. Empty unless the chunk is one slice, and one block has the range."""
+        """Lay out a read quickly if its chunk is one slice and one block has the range, as is usual; otherwise empty."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
         known = self._maps.get(chunk)
         if known is None or len(known.extents) != 1:

@@ -31,8 +31,8 @@ _SPARE_THREADS: Final = 16
 
 
 class Transfers:
-    """`missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all threads but the cache's.
-    `shares`: those of the client's first volume, whose memory and rates these use."""
+    """The parts that move blocks. `missed` is told of each fetch that the disk cache cannot answer. `workers` replaces all
+    threads but the cache's. `shares`: those of the client's first volume, whose memory and rates these use."""
 
     def __init__(
         self,
@@ -127,12 +127,12 @@ class Transfers:
         }
 
     def _memory_for_read_ahead(self) -> int:
-        """The rest is for streams that begin, random reads, writes to the disk cache, and the buffers of connections."""
+        """The memory for read-ahead. The rest is for new streams, random reads, disk cache writes and connections."""
         taken = self.budget.used + (self._group.memory.used if self._group else 0)
         return max(self._memory.limit_bytes - taken, 0) * 2 // 3
 
     async def _stored(self, ref: BlockRef, encoded: Encoded) -> None:
-        """Full blocks stay out of the disk cache. Most belong to checkpoints, which their writer does not read."""
+        """Offer an uploaded block to the caches. Full blocks skip the disk cache: most are checkpoints, not read here."""
         if self._disk is not None and ref.size < self._block_bytes and (self._group is None or not self._group.settings.weight):
             self._disk.written(ref, encoded.data)
         if self._group is not None:

@@ -43,7 +43,7 @@ class Encoded(NamedTuple):
 
 
 class Uploader:
-    """`stored` is told of each object that the store has taken, so that a cache can keep it."""
+    """Uploads blocks. `stored` is told of each object that the store has taken, so that a cache can keep it."""
 
     def __init__(
         self,
@@ -104,8 +104,8 @@ class Uploader:
     async def _upload(
         self, key: str, ref: BlockRef, payload: Buffer, backing: memoryview | None, given_up: Callable[[], bool]
     ) -> Encoded:
-        """Encodes once for all attempts: an earlier one may still arrive, and must not replace the object by other bytes. The
-        object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
+        """Encode and upload a block. All attempts share one encoding, because an earlier one may still arrive. It may be a
+        second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
         encoded: Encoded | None = None
 
         async def attempt() -> Encoded:
@@ -125,7 +125,7 @@ class Uploader:
             return await self._requests.retried(attempt, given_up)
 
     async def _request(self, key: str, ref: BlockRef, payload: Buffer, encoded: Encoded) -> Encoded:
-        """Returns the object that the store has. Raises ObjectStoreError."""
+        """Make one attempt to upload a block, and return the object that the store has. Raises ObjectStoreError."""
         if self._urls is not None and self._urls.is_used:  # a URL is for an object of one length
             await self._urls.for_writing(ref, len(encoded.data))
         return await self._requests.send(partial(self._put, key, ref, payload, encoded), len(encoded.data))

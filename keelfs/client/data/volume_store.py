@@ -61,7 +61,7 @@ class VolumeStore:
             self.urls.clear()
 
     def _store(self) -> ObjectStore:
-        """Raises ObjectStoreError."""
+        """The current store, which is opened anew when the settings name another. Raises ObjectStoreError."""
         if self._opened != _places(self._settings):
             with self._lock:
                 settings = self._settings
@@ -93,7 +93,7 @@ class VolumeStore:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
 
     def _get(self, key: str, offset: int, length: int | None) -> Buffer:
-        """A mount that was away during a move needs its uncommitted objects from the store that it knew, to set files aside."""
+        """Get an object, or else try the former store: a mount that missed a move needs it to set its files aside."""
         try:
             return self._store().get(key, offset, length)
         except ObjectMissing:
@@ -103,13 +103,13 @@ class VolumeStore:
             raise
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        """See SecondCopies."""
+        """Get an object from another copy, if there is one (see SecondCopies)."""
         store = self._store()
         get = store.get_again if isinstance(store, SecondCopies) else store.get
         return self._followed(key, self._timed("get", lambda: get(key, offset, length)), offset, length)
 
     def read_in_place(self, key: str, start: int, length: int, *, look: bool) -> Buffer | None:
-        """See InPlaceReads."""
+        """Read a range of a block from its imported object; None if it has no known reference (see InPlaceReads)."""
         found = self._references.get(key)
         if found is None and look and (found := self.reference(key)) is not None:
             self._references.put(key, found)

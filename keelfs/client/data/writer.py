@@ -58,16 +58,16 @@ class WriteLog(Protocol):
     mark: int
 
     def wrote(self, offset: int, data: memoryview, mtime_ns: int, *, append: bool, kill_priv: bool) -> Awaitable[None] | None:
-        """Returns an awaitable if the writer has to wait for buffer space."""
+        """Record a write. Returns an awaitable if the writer has to wait for buffer space."""
 
     def dated(self, mtime_ns: int) -> None:
-        """The next commit gives the file this time."""
+        """Record that the next commit gives the file this time."""
 
     def commits(self, mark: int, appended_end: int) -> None:
-        """The next commit completes the appends up to an offset; if that is 0, the other writes up to a mark."""
+        """Record that the next commit completes the appends up to an offset or, if that is 0, other writes up to a mark."""
 
     def stored(self, mark: int) -> None:
-        """All writes up to a mark are committed or discarded."""
+        """Record that all writes up to a mark are committed or discarded."""
 
 
 class WriterHooks(NamedTuple):
@@ -294,7 +294,7 @@ class Writer:
     # commits
 
     async def _commit(self, extents: Sequence[DirtyExtent], mark: int) -> Attr | None:
-        """`mark`: of the log when the extents were closed."""
+        """Commit these extents once they are uploaded. `mark` is the log's mark from when they were closed."""
         async with self._committing:
             left = [extent for extent in extents if not extent.gone]
             if len(left) == 1 and left[0].is_inline:  # a small file, the most frequent case

@@ -67,20 +67,19 @@ class AccessTimes:
             self._alarm.set(BATCH_S)
 
     def note_unasked(self, ino: int) -> None:
-        """The file was read without a READ from the kernel. Only a READ makes the kernel drop its cached access time, so this
-        invalidates the attributes."""
+        """Note a read that the kernel sent no READ for, and invalidate its cached access time, which only a READ drops."""
         self.note(ino)
         if self._cache.kernel is not None:
             self._cache.kernel.invalidate_inode(ino, data=False)
 
     def note_unasked_if_due(self, ino: int) -> None:
-        """The same, if the cached attributes say that the read counts."""
+        """Call `note_unasked` if the cached attributes say that the read counts."""
         attr = self._cache.attrs.get(ino)
         if self.counted and attr is not None and self.due(attr):
             self.note_unasked(ino)
 
     def note_if_due(self, ino: int) -> None:
-        """The file was read. Note it if the cached attributes say that the read counts."""
+        """Note a read of the file if the cached attributes say that it counts."""
         attr = self._cache.attrs.get(ino)
         if attr is not None and self.due(attr):
             self.note(ino)

@@ -145,8 +145,8 @@ class Attributes:
         return self._attrs.put(ino, left, self._attrs.tick)
 
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
-        """An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
-        flag for that. Only the owner or root may do it, and the kernel leaves this check to us."""
+        """Change attributes. An empty change clears setuid and setgid: it comes from chown(path, -1, -1), or precedes a write
+        that carries its own flag for that. Only the owner or root may do it, and the kernel leaves this check to us."""
         valid = changes.valid & _SENT
         if not valid:
             attr = await self.ask_server(ino)
@@ -291,7 +291,7 @@ class Attributes:
         return inode_flags_of(attr)
 
     def access(self, ino: int, mask: int, caller: Caller) -> Awaitable[None] | None:
-        """The kernel decides by mode, owner and ACL (default_permissions)."""
+        """Allow everything: the kernel decides by mode, owner and ACL (default_permissions)."""
         return None
 
     # extended attributes

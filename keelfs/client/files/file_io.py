@@ -191,7 +191,7 @@ class FileIo:
         return self._opened(file, flags, attr)
 
     def _hold_in_background(self, file: OpenFile) -> asyncio.Task[object]:
-        """The session counts the hold at once, so that an attach lists the file."""
+        """Start to hold a file open at the service. The session counts the hold at once, so that an attach lists it."""
         self._meta.hold(file.ino)
         file.holds += 1
         file.opens += 1
@@ -286,7 +286,7 @@ class FileIo:
             self.closed(handle.file)
 
     def stop_writing(self, fh: int) -> None:
-        """The program has closed this handle, but its release is delayed."""
+        """Make a handle a reader, because the program has closed it but its release is delayed."""
         handle = self._handles.files.get(fh)
         if handle is not None:
             handle.become_reader()
@@ -375,7 +375,7 @@ class FileIo:
         return self._handles.open_file(file, flags)
 
     def share(self, file: OpenFile) -> int:
-        """The same for a file that is open. This handle can write, too, but does not keep refused data."""
+        """Open another handle on a file that is open. It can write, too, but does not keep refused data."""
         file.opens += 1
         fh = self._handles.open_file(file, os.O_RDWR)
         self._handles.files[fh].become_reader()
@@ -384,7 +384,7 @@ class FileIo:
     # reading
 
     def read_unseen(self, ino: int) -> None:
-        """The kernel will send no READ for an open file, so the open counts for the access time."""
+        """Count an open as a read for the access time, because the kernel will send no READ for the file."""
         file = self._files[ino]
         if file.atime_due:
             file.atime_due = False
@@ -534,8 +534,8 @@ class FileIo:
         return count
 
     async def _drop_pages(self, file: OpenFile) -> None:
-        """The kernel raises the size as soon as a direct append is answered. The old last page ends in zeros, and a reader
-        would get these for the appended data. A direct write holds no page, so it can wait for the drop."""
+        """Drop the kernel's pages before a direct append is answered. The answer raises the size, and a reader would get the
+        zeros of the old last page for the appended data. A direct write holds no page, so it can wait for the drop."""
         file.has_pages = False
         kernel = self._cache.kernel
         if kernel is not None:
@@ -621,7 +621,7 @@ class FileIo:
     # size
 
     async def _cut(self, file: OpenFile, flags: int, caller: Caller) -> Attr:
-        """O_TRUNC."""
+        """Truncate a file that is opened with O_TRUNC."""
         valid = FATTR_SIZE | FATTR_KILL_SUIDGID if flags & OPEN_KILL_PRIV else FATTR_SIZE
         return await self.resize(file, pb.SetAttr(ino=file.ino, valid=valid, size=0, cred=cred_of(caller)))
 
@@ -651,7 +651,7 @@ class FileIo:
     # ranges
 
     def fallocate(self, ino: int, fh: int, offset: int, length: int, mode: int, caller: Caller) -> Awaitable[None]:
-        """The kernel itself drops its pages of a range that is zeroed or punched out."""
+        """Allocate, zero or punch out a range. The kernel itself drops its pages of a range that changes."""
         change = pb.Fallocate(ino=ino, mode=mode, offset=offset, length=length, kill_priv=not keeps_set_id(caller))
         return self._fallocate(ino, fh, change)
 
@@ -693,7 +693,7 @@ class FileIo:
         return count
 
     async def _change_range(self, file: OpenFile, offset: int, change: pb.Request) -> tuple[Attr, pb.Response]:
-        """Like `_change`. If the chunk at `offset` has too many extents, compact it and try again."""
+        """Change a range with `_change`. If the chunk at `offset` has too many extents, compact it and try again."""
         for _ in range(RELIEFS_MAX):
             try:
                 return await self._change(file, change)

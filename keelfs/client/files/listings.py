@@ -52,7 +52,7 @@ _IN_KERNEL_MAX: Final = 20_000
 
 
 def page_request(ino: int, after: int, entries: int = PAGE_ENTRIES, *, first_chunks: bool = False) -> pb.Request:
-    """For entries with their attributes."""
+    """The request for one page of a directory's entries, with their attributes."""
     packed = _PACKED_PAGES * entries
     return pb.Request(
         readdir=pb.ReadDir(ino=ino, after=after, limit=entries, attrs=True, packed_limit=packed, first_chunks=first_chunks)
@@ -114,7 +114,7 @@ class Listings:
         return Opened(fh, self._may_keep(ino, listing), cache_listing=True)
 
     def _may_keep(self, ino: int, listing: KernelListing) -> bool:
-        """The version shows this mount's own changes. An access time that is due needs a READDIR."""
+        """Whether the kernel may keep its listing. The version shows own changes; a due access time needs a READDIR."""
         attr, directory = self._attrs.get(ino), self._dirs.get(ino)
         if attr is None or directory is None or not directory.exact or (self._times.counted and self._times.due(attr)):
             return False
@@ -152,7 +152,7 @@ class Listings:
         return self._read_on(handle, cookie, plus)
 
     async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
-        """The kernel uses its copy only after an answer that ends the listing, so this drop is early enough."""
+        """Drop the kernel's copy of a listing, and read on. It uses a copy only after the last answer, so this is in time."""
         kernel, handle.tick = self._cache.kernel, self._attrs.tick
         assert kernel is not None
         kernel.invalidate_inode(handle.ino, data=True)
@@ -328,7 +328,7 @@ class Listings:
     # prefetch
 
     def missed(self, directory: CachedDirectory, name: bytes) -> None:
-        """A lookup missed the cache. After several misses, start to prefetch the directory."""
+        """Count a lookup that missed the cache. After several misses, start to prefetch the directory."""
         if directory.filling or directory.huge:
             return
         if directory.complete and name not in directory.names:
@@ -364,7 +364,7 @@ class Listings:
     # lookahead
 
     def first_read(self, attr: Attr, *, is_requested: bool = False) -> ChunkMap | None:
-        """A program begins to read a file of which the mount knows only these current attributes. Returns the map of its first
+        """Note the first read of a file of which the mount knows only these current attributes. Returns the map of its first
         chunk, if a listing has brought it. The file then had a name outside the trash. `is_requested`: by a warm-up."""
         if not (self._prefetches or is_requested):
             return None
@@ -374,7 +374,7 @@ class Listings:
         return _map_of(found)
 
     def look_ahead(self, directory: CachedDirectory) -> None:
-        """A lookup has missed the cache. If the lookahead wants the directory's next page, that can answer it."""
+        """Fetch the directory's next page after a lookup missed, if the lookahead wants it. It may answer the lookup."""
         if directory.page is None and not directory.huge and self._wants_chunks(directory):
             self._start_page(directory)
             self._look_into(directory.ino)
@@ -428,7 +428,7 @@ class Listings:
                 await self._fetch_chunks(child, lambda: self._looks_ahead, 1)
 
     async def _fetch_chunks(self, ino: int, goes_on: Callable[[], bool], pages: int = _WALK_PAGES_MAX) -> None:
-        """The pages also extend the cached listing, if that ends where they begin."""
+        """Read pages with the files' first chunks. They also extend the cached listing, if that ends where they begin."""
         try:
             for _ in range(pages):
                 after = self._ahead.progress(ino).cursor

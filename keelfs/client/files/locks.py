@@ -64,15 +64,15 @@ class LockLog(Protocol):
     """Learns of every lock that the service may hold for this mount, so that another process could release it."""
 
     def locking(self, key: Key, fh: int) -> None:
-        """A lock is about to be requested."""
+        """Record that a lock is about to be requested."""
 
     def locked_through(self, key: Key, handles: Collection[int]) -> None:
-        """The owner has locks through these handles at most."""
+        """Record that the owner has locks through these handles at most."""
 
     def waiting(self, seq: int) -> None: ...
     def waited(self, seq: int) -> None: ...
     def closed(self, fh: int) -> None:
-        """A handle is about to be released, whether or not it has locks."""
+        """Record that a handle is about to be released, whether or not it has locks."""
 
 
 class Locks:
@@ -169,7 +169,7 @@ class Locks:
         await self._see(attr, tick)
 
     def adopt(self, key: Key, fh: int) -> None:
-        """The owner holds a lock through this handle."""
+        """Record that the owner holds a lock through this handle."""
         self._held.setdefault(key, set()).add(fh)
         self._by_handle.setdefault(fh, set()).add(key)
 
@@ -290,8 +290,8 @@ class Locks:
             waiting.set_result(True)
 
     def stream_lost(self) -> None:
-        """Grants may have been missed: ask for each queued lock. A request without an answer may not be in the queue yet, which
-        would look like a grant. `_wait` asks for it later."""
+        """Ask about each queued lock, since its grant may have been missed. A request without an answer may not be in the queue
+        yet, which would look like a grant. `_wait` asks for it later."""
         self._resets += 1
         for seq in self._queued:
             self._ask(seq)
@@ -306,7 +306,7 @@ class Locks:
             self._granted(seq)
 
     def session_ended(self) -> None:
-        """All locks are lost, and waiting requests fail."""
+        """Mark all locks as lost, fence their handles, and fail the waiting requests."""
         for waiting in self._waits.values():
             if not waiting.done():
                 waiting.set_result(False)

@@ -121,8 +121,8 @@ class MetadataCache:
         return attr if file is None else file.local(attr)
 
     def committed(self, attr: Attr, moved: bool = False) -> None:
-        """A commit of this mount returned these attributes; `moved`: see DataPath.on_commit. Call this as soon as the answer
-        arrives: later changes in the same log entry have the same version and must be learnt afterwards."""
+        """Cache the attributes that a commit of this mount returned; `moved`: see DataPath.on_commit. Call this as soon as the
+        answer arrives: later changes in the same log entry have the same version and must be learnt afterwards."""
         ino = attr.ino
         file = self.files.get(ino)
         if file is not None:
@@ -147,7 +147,7 @@ class MetadataCache:
             self.kernel.invalidate_inode(ino, data=True, old_size=self._shown_size(ino))
 
     def resized(self, attr: Attr) -> None:
-        """This mount changed the size or a range. The kernel has already dropped the pages concerned."""
+        """Record this mount's change of a size or a range. The kernel has already dropped the pages concerned."""
         self._wrote(attr.ino, attr)
 
     def _wrote(self, ino: int, attr: Attr) -> None:
@@ -208,7 +208,7 @@ class MetadataCache:
         return bool(late) and any(self.files.get(one.inval_inode.ino) in late for one in notifications)
 
     def _leased_elsewhere(self, ino: int) -> None:
-        """Another mount will change the directory without further notice."""
+        """Forget a directory's entries, because another mount will change them without further notice."""
         self.dirs.forget(ino)
         if self.kernel is not None:
             self.kernel.expire_directory(ino)
@@ -233,7 +233,7 @@ class MetadataCache:
         return size if file is None else max(size, size_of(file.attr), 0 if file.used is None else file.used.size)
 
     def _snapshot_deleted(self, slot: int) -> None:
-        """A later snapshot may get the same inode numbers. Cached contents are checked by their version."""
+        """Drop a deleted snapshot's inodes, whose numbers may be reused. Cached contents are checked by their version."""
         for ino in [ino for ino in self.files if ino >> INO_BITS == slot]:
             self._changed(ino, True)
         for ino in [ino for ino in self.attrs.inodes() if ino >> INO_BITS == slot]:
@@ -245,7 +245,7 @@ class MetadataCache:
             self.kernel.expire_names()
 
     def forget_all(self) -> None:
-        """Notifications may have been missed: clear the caches, except `pages`: the next open compares the versions."""
+        """Clear the caches, since notifications may have been missed. `pages` stays: the next open compares the versions."""
         self._reset_s = asyncio.get_running_loop().time()
         if self.kernel is not None:
             self.kernel.expire_names()
@@ -269,7 +269,7 @@ class MetadataCache:
         return self.kernel.settled() is not None or asyncio.get_running_loop().time() - self._reset_s < _SOON_S
 
     def reconnected(self) -> None:
-        """The service answers again: invalidate the attributes that the kernel cached before the reset."""
+        """Invalidate the attributes that the kernel cached before the reset, now that the service answers again."""
         doubted, self._doubted = list(self._doubted), set()
         if self.kernel is not None:
             # The root was answered from memory. A program reaches its working directory without a lookup.
@@ -292,7 +292,7 @@ class MetadataCache:
         return self._tasks.start(self._logged(work, what))
 
     def start_now(self, work: Awaitable[None], what: str) -> asyncio.Task[object] | None:
-        """The same, but `work` runs here until it has to wait. None: it has ended."""
+        """Run `work` here until it has to wait, and then in the background. Returns its task, or None if it has ended."""
         started = eager.start(self._logged(work, what))
         return self._tasks.add(started) if isinstance(started, asyncio.Task) else None
 

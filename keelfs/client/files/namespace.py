@@ -35,7 +35,7 @@ _UNLISTED: Final = (b".", b"..", b".trash", b".snapshots")
 
 @lru_cache(1024)
 def cred_of(caller: Caller) -> pb.Cred:
-    """The result is shared: do not change it."""
+    """The caller's credentials as a message. The result is shared: do not change it."""
     return pb.Cred(uid=caller.uid, gid=caller.gid, groups=caller.groups, enforce=caller.enforce)
 
 
@@ -182,7 +182,7 @@ class Namespace:
         return self._cache.local(attr)
 
     async def clone(self, ino: int, parent: int, name: bytes, caller: Caller) -> None:
-        """Only the Python API calls this: the kernel has no such request."""
+        """Clone a file or a tree to a new name. Only the Python API calls this: the kernel has no such request."""
         await self.make(pb.Request(clone=pb.Clone(ino=ino, parent=parent, name=name, cred=cred_of(caller))), parent, name)
 
     async def unlink(self, parent: int, name: bytes, caller: Caller) -> None:
@@ -252,7 +252,7 @@ class Namespace:
                 self._dirs.doubt(parent, name)  # now names a new inode, which the answer does not include
 
     async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
-        """A program may publish a file by a rename before it closes the file. The new name must not come before the data."""
+        """Flush the file with this name. A program may rename a file before closing it, and the data must come first."""
         found: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
         if found is None and any(file.dirty for file in self._files.values()):
             found = await self._ask(parent, name, caller)

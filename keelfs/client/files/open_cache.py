@@ -29,14 +29,14 @@ class Described(NamedTuple):
 
 
 class OpenCache:
-    """An entry is valid until the file is invalidated."""
+    """Caches what opens need. An entry is valid until the file is invalidated."""
 
     def __init__(self) -> None:
         self._files: Recent[int, Described] = Recent(_FILES_MAX)
         self.get, self.drop, self.clear = self._files.get, self._files.drop, self._files.clear
 
     def put(self, ino: int, data_version: int, first: ChunkMap | None = None) -> None:
-        """The service has described a file that has a name, and no invalidation has overtaken the answer."""
+        """Cache the service's description of a file that has a name. No invalidation may have overtaken the answer."""
         self._files.put(ino, Described(data_version, _kept(first)))
 
     def update(self, ino: int, data_version: int, first: ChunkMap | None) -> None:
@@ -96,7 +96,7 @@ class LateHolds:
         self._wait_for([file for file, task in self.files.items() if task is None])
 
     def remove(self, file: OpenFile) -> None:
-        """The file is closed, or its request has been answered."""
+        """Forget a file that is closed, or whose request has been answered."""
         self.files.pop(file, None)
 
     def report(self) -> None:
@@ -106,6 +106,6 @@ class LateHolds:
             self.files[file] = self.on_due(file)
 
     def reported(self) -> Awaitable[object]:
-        """Completes when the service holds all of them. There must be some."""
+        """Report the holds, and wait until the service has all of them. There must be some."""
         self.report()
         return asyncio.wait([task for task in self.files.values() if task is not None])

@@ -158,7 +158,7 @@ class Handle:
         file.readers += self.is_reader
 
     def become_reader(self) -> None:
-        """No program writes through this handle any more."""
+        """Count the handle as a reader, because no program writes through it any more."""
         self.file.readers += not self.is_reader
         self.is_reader = True
 
@@ -203,7 +203,7 @@ class Handles:
         self._first = next(self._numbers) << _FLAG_BITS
 
     def is_lost(self, fh: int) -> bool:
-        """For a handle that is not in `files`: whether another process may have lost writes or locks that went through it."""
+        """Whether another process may have lost writes or locks that went through a handle which is not in `files`."""
         return fh < self._first and fh & _ACCMODE != os.O_RDONLY
 
     def open_file(self, file: OpenFile, flags: int) -> int:

@@ -80,12 +80,12 @@ class FileReservation:
         return units(self.tail + self.fresh + growth) - units(self.tail) - self.held
 
     def fits(self) -> int:
-        """By how many bytes the file may still grow if it gets the whole pool."""
+        """The number of bytes by which the file may still grow if it gets the whole pool."""
         return self.held + self.pool.idle + units(self.tail) - self.tail - self.fresh
 
 
 class QuotaReservation:
-    """One per mount. The file system sets `run_in_background`, and `attr_of`, which returns cached attributes."""
+    """A mount's reserved quota. The file system sets `run_in_background`, and `attr_of`, which gives cached attributes."""
 
     def __init__(self, meta: MetaApi, clock: Clock | None = None) -> None:
         self._meta = meta
@@ -239,7 +239,7 @@ class QuotaReservation:
     # --- commits ------------------------------------------------------------------------------------------------------
 
     def leaves(self, ino: int, length: int) -> tuple[int, int]:
-        """A commit of `length` bytes is about to be sent. Returns the pool's number and the quota that the commit uses up."""
+        """Account for a commit of `length` bytes that is about to be sent. Returns its pool's number and the quota used."""
         cover = self._covers.get(ino)
         if cover is None:
             return 0, 0
@@ -255,7 +255,7 @@ class QuotaReservation:
         answer.add_done_callback(self._commits.pop)
 
     def came_back(self, ino: int, length: int, number: int, quota_bytes: int) -> None:
-        """The commit was refused: its data is still dirty."""
+        """Undo `leaves` for a commit that was refused, so that its data is still dirty."""
         cover = self._covers.get(ino)
         if cover is not None and cover.pool.number == number:
             cover.held += quota_bytes
@@ -263,7 +263,7 @@ class QuotaReservation:
             cover.tail = (cover.tail - length) % UNIT
 
     def clean(self, ino: int) -> None:
-        """The file has no dirty data any more: return its quota to the pool."""
+        """Return the quota of a file that has no dirty data any more to the pool."""
         cover = self._covers.pop(ino, None)
         if cover is not None:
             cover.pool.idle += cover.held
@@ -272,12 +272,12 @@ class QuotaReservation:
     # --- directories --------------------------------------------------------------------------------------------------
 
     def made(self, directory: int, parent: int) -> None:
-        """A directory was created: the limits of its parent apply below it."""
+        """Record that a new directory is under the limits of its parent."""
         if self.limited:
             self._made.put(directory, parent)
 
     def moved(self) -> None:
-        """A directory was moved to another parent: forget which limits apply where."""
+        """Forget which limits apply where, after a directory was moved to another parent."""
         self._places.clear()
         self._made.clear()
 
@@ -288,11 +288,11 @@ class QuotaReservation:
         self.moved()
 
     def wanted(self, number: int) -> None:
-        """Other mounts need quota: return what is not assigned to a file. Answer even if that is nothing."""
+        """Return the quota that no file uses, because other mounts need it. Answer even if that is nothing."""
         self._return(number, self._pools.get(number))
 
     def reset(self, reason: str) -> None:
-        """The stream was lost or replaced, and all pools with it. `reason`: see session/events.py."""
+        """Drop all pools after the stream was lost or replaced. `reason`: see session/events.py."""
         self.moved()
         for answer in self._renewal:
             answer.cancel()  # or the next stream would send the request again, beside its own

@@ -36,8 +36,8 @@ class Reopening:
         self._suspended: set[OpenFile] = set()  # the journal is setting them aside, and then calls `resume`
 
     def session_ended(self, *, wakes: bool) -> None:
-        """The server no longer holds any file open for us: reopen the files that are open here. Unstored writes are committed
-        if nobody else has written the file. They are set aside if their session or their lock is gone."""
+        """Reopen the files that are open here, which the server no longer holds for us. Unstored writes are committed if nobody
+        else has written the file. They are set aside if their session or their lock is gone."""
         unlocked = {handle.file for handle in self._handles.files.values() if handle.fenced}
         conditions = {}
         for file in self._files.values():
@@ -65,7 +65,7 @@ class Reopening:
         return [file for file in self._files.values() if file.dirty and not file.unlinked]
 
     def suspend(self, ino: int) -> OpenFile | None:
-        """If the file is open, keep its written data from being committed or discarded until `resume`."""
+        """Keep a file's written data from being committed or discarded until `resume`. Returns the file if it is open."""
         file = self._files.get(ino)
         if file is not None:
             file.opens += 1
@@ -74,7 +74,7 @@ class Reopening:
         return file
 
     def resume(self, file: OpenFile) -> None:
-        """The file was set aside: show the volume's version of it."""
+        """Show the volume's version of a file that was set aside."""
         self._start(file, self._discard_and_open(file))
 
     def stop_commits(self, file: OpenFile, *, fences: bool = False) -> None:

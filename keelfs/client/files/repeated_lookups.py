@@ -22,7 +22,7 @@ _PIDS_MAX: Final = 1000
 
 
 class RepeatedLookups:
-    """`release` gives up one hold of the session on an inode."""
+    """Holds the inodes that repeated lookups find. `release` gives up one hold of the session on an inode."""
 
     def __init__(self, release: Callable[[int], None]) -> None:
         self._release = release
@@ -31,7 +31,7 @@ class RepeatedLookups:
         self.pids: BoundedMap[int, float] = BoundedMap(_PIDS_MAX)
 
     def expect(self, pid: int) -> None:
-        """The kernel got ESTALE for a system call of this process."""
+        """Expect this process to repeat its lookups, because the kernel got ESTALE for its system call."""
         self.pids.put(pid, time.monotonic() + HOLD_S)
 
     def expected(self, pid: int) -> bool:
@@ -45,7 +45,7 @@ class RepeatedLookups:
         return True
 
     def found(self, ino: int) -> None:
-        """A lookup has given the session a hold on the inode. Release it after HOLD_S."""
+        """Keep the hold on an inode that a lookup has given the session, and release it after HOLD_S."""
         before = self._held.get(ino)
         if before is not None:
             before.cancel()
@@ -57,7 +57,7 @@ class RepeatedLookups:
         return ino in self._held and self.expected(pid)
 
     def session_ended(self) -> None:
-        """The holds ended with the session. Releasing them now would release those of the next one."""
+        """Forget the holds, which ended with the session. Releasing them now would release those of the next one."""
         for timer in self._held.values():
             timer.cancel()
         self._held.clear()

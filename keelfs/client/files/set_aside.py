@@ -88,7 +88,7 @@ class SetAsideList:
 
 
 class SetAsideFiles:
-    """For one volume of a client. `top`: the mountpoint or URL of its root."""
+    """Sets the refused files of one volume aside. `top`: the mountpoint or URL of its root."""
 
     def __init__(
         self, meta: MetaClient, data: StoreDataPath, files: FileReopener, dirs: DirCache, listed: SetAsideList, top: str
@@ -135,7 +135,7 @@ class SetAsideFiles:
             after = page.entries[-1].cookie
 
     def path(self, name: Name, names: Mapping[int, Name]) -> str:
-        """From the mount's root. It begins with `[inode N]` if a directory's name is not known."""
+        """The path of a name from the mount's root. It begins with `[inode N]` if a directory's name is not known."""
         parent, parts, seen = name[0], [name[1]], {0, self.meta.root}
         while parent not in seen:
             seen.add(parent)
@@ -239,7 +239,7 @@ class SetAsideFiles:
         _log.error("a file is lost: neither the volume nor this machine takes it", path=path, why=draft.why, here=problem)
 
     async def _may_go_beside(self, draft: Draft) -> bool:
-        """False if another mount has given the file away, or has moved it and the copy has bytes from the new place."""
+        """Whether the copy may go beside the file: not if that was given away, or moved and the copy has bytes from there."""
         known = draft.attr.fields
         try:
             now = Attr((await self.ask(getattr=pb.GetAttr(ino=known.ino))).attr).fields
@@ -248,7 +248,7 @@ class SetAsideFiles:
         return now.uid == known.uid and (now.parent == known.parent or draft.is_own)
 
     async def _to_volume(self, draft: Draft, name: Name) -> None:
-        """The copy gets its name when it is complete."""
+        """Write a draft to the volume. The copy gets its name when it is complete."""
         fields, owner = draft.attr.fields, _owner(draft.attr)
         ino = Attr((await self._change(tmpfile=pb.TmpFile(parent=name[0], mode=0o600, cred=owner))).attr).ino
         try:

@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 
 class Responder:
-    """`holdings`: None if this member has no weight. `receiving`: the blocks that it reads from others."""
+    """Answers other members. `holdings`: None if this member has no weight. `receiving`: the blocks it reads from others."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Responder:
         }
 
     async def answer(self, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
-        """Raises MemberFailed."""
+        """Answer another member's request. Raises MemberFailed."""
         op, ref = request.op, request.ref
         if (parts := self._at_once(asker, request)) is not None:
             size = sum(map(len, parts))
@@ -132,7 +132,7 @@ class Responder:
             del self._waves[ref]
 
     async def _send(self, holdings: OwnedBlocks, channel: MemberChannel, asker: bytes, request: BlockRequest) -> None:
-        """It holds no memory while it waits for the store, which may hang."""
+        """Send a block, loading it first if necessary. Hold no memory while waiting for the store, which may hang."""
         op, ref = request.op, request.ref
         load = holdings.reload(ref, request.place) if op == MemberOp.FRESH else holdings.loading(ref)
         if load is None:

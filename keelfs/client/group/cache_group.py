@@ -53,9 +53,8 @@ _TRAILERS_MAX: Final = 1024
 
 
 class CacheGroup:
-    """Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count reads.
-
-    The data path of the same process must use `memory.whole` and `download`, so that one limit applies to both."""
+    """A cache group's member. Call `start`, and `close` after the data path's. `seed`: see `seed_of`. `hits` and `misses` count
+    reads. The process's data path must use `memory.whole` and `download`, so that one limit applies to both."""
 
     def __init__(
         self,
@@ -93,7 +92,7 @@ class CacheGroup:
 
     @property
     def fetched_bytes(self) -> int:
-        """From the store, as an owner."""
+        """The bytes that this member has fetched from the store as an owner."""
         return 0 if self.holdings is None else self.holdings.fetched_bytes
 
     async def start(self) -> None:
@@ -195,14 +194,14 @@ class CacheGroup:
         return self.codec.parse_trailer(tail, self._objects.block(self._objects.key(*ref))), hashes
 
     def owner(self, ref: BlockRef) -> CacheMember | None:
-        """None if the group has no member with a weight that is not avoided."""
+        """The block's owner; None if the group has no member with a weight that is not avoided."""
         for member in self.membership.placement.ranked(ref):
             if member.key not in self.peers.avoided:
                 return member
         return None
 
     async def _load(self, request: BlockRequest) -> memoryview | None:
-        """As the owner."""
+        """Answer this member's own request for a block that it owns."""
         holdings, ref = self.holdings, request.ref
         if holdings is None:
             return None

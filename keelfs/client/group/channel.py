@@ -51,8 +51,8 @@ class MemberLate(MemberUnfit):
 
 
 class MemberChannel:
-    """One task uses it at a time. `silence_s`: the longest wait for any progress. `until_s`: by the loop's clock, when the
-    current exchange must be over. Then `extend` may return a later time. The handshake sets `sending` and `receiving`."""
+    """A connection to a member, for one task at a time. `silence_s`: the longest wait for progress. `until_s`: the loop's time
+    at which the exchange must be over; `extend` may then return a later one. The handshake sets `sending` and `receiving`."""
 
     def __init__(self, sock: socket.socket, threads: Workers, silence_s: float) -> None:
         self.silence_s = silence_s
@@ -77,7 +77,7 @@ class MemberChannel:
 
     @classmethod
     def connect(cls, host: str, port: int, threads: Workers, silence_s: float) -> Self:
-        """`host` is an IP address."""
+        """Begin to connect to a member. `host` is an IP address."""
         try:
             channel = cls(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET), threads, silence_s)
         except OSError as error:
@@ -179,7 +179,7 @@ class MemberChannel:
             await self._until_ready(event)
 
     def _advance(self, moves: Iterator[None], event: int) -> bool:
-        """In a thread. `moves` yields whenever the socket would block. Returns whether it has ended."""
+        """Drive `moves`, which yields when the socket would block, for one step in a thread. Returns whether it has ended."""
         until_s = time.monotonic() + min(_STEP_S, self.silence_s / 8)
         return all((left_s := until_s - time.monotonic()) > 0 and self._is_ready(event, left_s) for _ in moves)
 
@@ -256,8 +256,8 @@ class MemberChannel:
             self._look_again(event)
 
     def _look_again(self, event: int) -> None:
-        """After a wait in vain: this process may have been the slow one. A member that is at work sends something four times
-        within `silence_s`."""
+        """Raise after a wait in vain, unless the socket is ready now: this process may have been the slow one. A member that is
+        at work sends something four times within `silence_s`."""
         if self._is_ready(event, 0):
             return
         waited_s = self._loop.time() - self._waits_since_s
@@ -266,7 +266,7 @@ class MemberChannel:
         raise MemberSilent(f"it has not answered for {waited_s:.2g} s")
 
     def _until_readable(self, wait_s: float) -> asyncio.Future[bool]:
-        """False if the time is over. The watch and the timer stay for the next call: new ones would cost more than the read."""
+        """Wait for data; False on timeout. The watch and the timer stay, because new ones would cost more than the read."""
         now_s = self._require_time()
         if not self._is_watched:
             self._is_watched = True
@@ -316,7 +316,7 @@ class MemberChannel:
             self._loop.remove_writer(self._fd)
 
     def _require_time(self) -> float:
-        """A wait begins. Returns the time."""
+        """Note the start of a wait, and return the time. Raises MemberLate if no time is left."""
         now_s = self._waits_since_s = self._loop.time()
         if now_s >= self.until_s and not self._has_time(now_s):
             raise MemberLate("it is too slow")

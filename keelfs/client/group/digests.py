@@ -28,7 +28,7 @@ _log = get_logger(__name__)
 
 
 class BlockDigests:
-    """For the event loop."""
+    """Fetches and caches block digests, on the event loop."""
 
     def __init__(self, meta: MetaClient, settings: GroupSettings) -> None:
         self._meta = meta
@@ -40,11 +40,11 @@ class BlockDigests:
         self._has_warned = False
 
     def known(self, ref: BlockRef) -> bytes:
-        """Empty if the block has none, or if it has not been asked for."""
+        """The block's cached digest; empty if it has none, or has not been asked for."""
         return self._known.get(ref.slice, b"")[ref.number * DIGEST_BYTES : (ref.number + 1) * DIGEST_BYTES]
 
     async def of(self, ref: BlockRef, place: FilePosition | None) -> bytes:
-        """Empty if the block has none, or if the service does not answer within the group's timeout."""
+        """Fetch the block's digest; empty if it has none, or if the service does not answer within the group's timeout."""
         if ref.slice not in self._known and place is not None and self._meta.connected:
             if ref.slice not in self._asking:
                 self._asking[ref.slice] = asyncio.create_task(self._ask(ref.slice, place))

@@ -22,7 +22,7 @@ from keelfs.objects.block import BlockCorrupt
 
 
 class HeldFiles:
-    """For the event loop. The result of a future is None if the disk is out of service."""
+    """The cache files of owned blocks, for the event loop. A future's result is None if the disk is out of service."""
 
     def __init__(self, cache: BlockCache, settings: DataSettings) -> None:
         self._cache = cache
@@ -53,7 +53,7 @@ class HeldFiles:
         return self._cache.run(name, partial(self._prepare, name, ref))
 
     async def put(self, ref: BlockRef, parts: Sequence[Buffer], *, is_read: bool) -> bool:
-        """Returns whether there was room."""
+        """Store a block in the disk cache, and return whether there was room."""
         return await self._change(ref, lambda disk, name: disk.put(name, parts, is_read=is_read))
 
     async def remove(self, ref: BlockRef, *, is_damaged: bool = False) -> None:

@@ -25,7 +25,7 @@ _MISMATCH: Final = "only one of the two members has --no-group-encryption; give 
 
 
 async def greet(channel: MemberChannel, membership: GroupMembership, member: CacheMember, *, is_encrypted: bool) -> None:
-    """For the side that connects."""
+    """Do the handshake on the side that connects."""
     magic, private = MAGICS[is_encrypted], X25519PrivateKey.generate()
     hello = magic + membership.key + private.public_key().public_bytes_raw()
     await channel.write(hello)
@@ -42,7 +42,7 @@ async def greet(channel: MemberChannel, membership: GroupMembership, member: Cac
 
 
 async def admit(channel: MemberChannel, membership: GroupMembership, *, is_encrypted: bool) -> CacheMember:
-    """For the side that listens. Returns the member at the other end."""
+    """Do the handshake on the side that listens. Returns the member at the other end."""
     magic, its_magic = MAGICS[is_encrypted], await channel.read(_MAGIC_BYTES)
     if its_magic not in MAGICS.values():
         raise MemberFailed("it does not follow the protocol")
@@ -63,12 +63,12 @@ async def admit(channel: MemberChannel, membership: GroupMembership, *, is_encry
 
 
 def proof(secret: bytes, role: bytes, said: bytes) -> bytes:
-    """Shows that one side knows the members' secret. `said`: the magic number, and all four public keys."""
+    """The proof that one side knows the members' secret. `said`: the magic number, and all four public keys."""
     return hmac.digest(secret, role + said, "sha256")
 
 
 def _directions(private: X25519PrivateKey, its_key: bytes, said: bytes) -> tuple[RecordCipher, RecordCipher]:
-    """From the side that connects, and to it."""
+    """The ciphers for the records from the side that connects, and for those to it."""
     try:
         secret = private.exchange(X25519PublicKey.from_public_bytes(its_key))
     except ValueError as error:

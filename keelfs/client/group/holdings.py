@@ -62,12 +62,12 @@ class BlockLoad:
 
     @property
     def needs_no_member(self) -> bool:
-        """If so, other owners may wait for it without the risk of a cycle."""
+        """Whether the load waits for no other member, so that other owners may wait for it without the risk of a cycle."""
         return (self.is_from_store and self.has_memory) or self.data.done()
 
 
 class OwnedBlocks:
-    """For the event loop. `pace` limits all downloads of this process. Futures are shared: do not cancel them."""
+    """Loads the blocks that this member owns, on the event loop. `pace` limits all downloads. Do not cancel its futures."""
 
     def __init__(
         self,
@@ -199,7 +199,7 @@ class OwnedBlocks:
             return await self._publish(ref, load, data)
 
     async def _publish(self, ref: BlockRef, load: BlockLoad, data: Buffer | None) -> bool:
-        """Readers get the block while it is written to the disk."""
+        """Hand a loaded block to its readers, and then write it to the disk."""
         load.data.set_result(data)
         return data is not None and await self.keep(ref, (data,), is_read=load.is_read)
 
@@ -213,7 +213,7 @@ class OwnedBlocks:
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
     async def _from_store(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
-        """After damage or a refused URL it tries once more."""
+        """Get a block from the own disk cache or the store. After damage or a refused URL, try once more."""
         key, urls = self._objects.key(*ref), self._urls
         if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
             return held  # this mount has fetched it for itself

@@ -27,7 +27,7 @@ _log = get_logger(__name__)
 
 
 class GroupMembership:
-    """`key` is this process's public key; the private one never leaves its memory. `members`: by key, this one included."""
+    """The group's `members` by key, this one included. `key` is this process's public key; the private one stays in memory."""
 
     def __init__(self, meta: MetaClient, settings: GroupSettings, seed: int) -> None:
         self._meta = meta
@@ -83,7 +83,7 @@ class GroupMembership:
             self.join_again()
 
     def join_again(self) -> None:
-        """The session has a new stream."""
+        """Join the group again on the session's new stream, or leave it if the grant has changed."""
         if self._meta.terms.scope != self._scope:
             _log.warning("the grant has changed, so this process leaves its cache group; start it again", group=self._name)
             self.leave()

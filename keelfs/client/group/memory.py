@@ -51,7 +51,7 @@ class MemoryShare:
 
     @contextlib.contextmanager
     def reserve(self, size: int, member: bytes = b"") -> Iterator[asyncio.Future[bool]]:
-        """The future is done when the memory has been taken. Leaving the block gives it back, or ends the wait."""
+        """Reserve memory, and yield a future that is done when it is granted. The exit frees it, or ends the wait."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.fits(size, member):
             self.take(size, member)
@@ -88,7 +88,7 @@ class Overdraft:
 
 
 class GroupMemory:
-    """`whole`: the memory of the process, in which its data path also keeps blocks. `is_owner`: it keeps blocks for others."""
+    """A member's shares of `whole`, the memory that its data path also uses. `is_owner`: it keeps blocks for others."""
 
     def __init__(self, buffer_bytes: int, *, is_owner: bool) -> None:
         self.whole = BlockMemory(buffer_bytes)

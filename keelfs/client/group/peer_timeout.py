@@ -27,7 +27,7 @@ _SUSPECTS_MAX: Final = 4096
 
 
 class PeerTimeout:
-    """`clock` returns monotonic seconds. `blame` is told of each owner that was slower than the store."""
+    """Decides how long to wait for members. `clock` is monotonic. `blame` is told of each owner slower than the store."""
 
     def __init__(self, settings: GroupSettings, clock: Callable[[], float], blame: Callable[[CacheMember], None]) -> None:
         self.clock = clock
@@ -42,8 +42,8 @@ class PeerTimeout:
         self._slowest_counts_until_s = -math.inf
 
     def due_s(self, since_s: float, ref: BlockRef | None = None) -> float:
-        """When a read that began at `since_s` stops waiting for members. A later call may give a later time. Without `ref`,
-        read-ahead gets no more time than other reads."""
+        """The time at which a read that began at `since_s` stops waiting for members. A later call may give a later time.
+        Without `ref`, read-ahead gets no more time than other reads."""
         now_s, timeout_s = self.clock(), self._settings.silence_s
         store_s = max(self._recent_s(now_s), now_s - next(iter(self._fetching.values()), now_s))
         wait_s = max(timeout_s, 2 * store_s)
@@ -55,7 +55,7 @@ class PeerTimeout:
 
     @contextlib.contextmanager
     def read_ahead(self, ref: BlockRef) -> Iterator[None]:
-        """Around a fetch that no program needs yet. A stream with little memory makes several for one block."""
+        """Mark a fetch as one that no program needs yet. A stream with little memory makes several for one block."""
         self._ahead.setdefault(ref, None)
         self._ahead_counts[ref] += 1
         try:
@@ -66,17 +66,17 @@ class PeerTimeout:
                 del self._ahead[ref], self._ahead_counts[ref]
 
     def needed(self, ref: BlockRef) -> None:
-        """A program waits for the block."""
+        """Record when a program begins to wait for a block that is being read ahead."""
         if self._ahead.get(ref, 0.0) is None:
             self._ahead[ref] = self.clock()
 
     def suspect(self, ref: BlockRef, owner: CacheMember, lost_s: float) -> None:
-        """A read has waited for the owner in vain."""
+        """Record that a read has waited in vain for the block's owner."""
         self._suspects.put(ref, (owner, lost_s))
 
     @contextlib.contextmanager
     def own_fetch(self, ref: BlockRef) -> Iterator[None]:
-        """Times a fetch from the store. One that fails says nothing."""
+        """Time a fetch from the store. One that fails does not count."""
         suspect, token = self._suspects.pop(ref, None), object()
         self._fetching[token] = self.clock()
         try:

@@ -41,8 +41,8 @@ _log = get_logger(__name__)
 
 
 class Peers:
-    """`avoided`: the keys of members that are left alone. `shunned`: of those that are used as owners only, and not as relays
-    or for copies. No method raises MemberFailed."""
+    """Connections to other members. `avoided`: the keys of members that are left alone. `shunned`: of those that are used as
+    owners only, and not as relays or for copies. No method raises MemberFailed."""
 
     def __init__(self, membership: GroupMembership, settings: GroupSettings, threads: Workers) -> None:
         self._threads = threads
@@ -100,7 +100,7 @@ class Peers:
         return self._loop.time() - self._settings.silence_s / 2
 
     def shun(self, member: CacheMember) -> None:
-        """For a member that passes on blocks late or wrong. Its source may be at fault."""
+        """Stop using a member as a relay for a while, because it passes on blocks late or wrong. Its source may be at fault."""
         if member.key not in self.shunned:
             self.shunned.add(member.key)
             self._loop.call_later(_SHUNNED_S, self.shunned.discard, member.key)
@@ -119,7 +119,7 @@ class Peers:
         self.avoided[member.key] = self._tasks.start(self._await_return(member, pause_s))
 
     def connect_ahead(self) -> None:
-        """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
+        """Keep connecting to each new owner of a small group. A handshake would triple the time of the first read."""
         self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
@@ -163,7 +163,7 @@ class Peers:
         body: Sequence[Buffer] = (),
         since_s: float | None = None,
     ) -> bool | bytes:
-        """Raises MemberFailed. A kept connection may have been closed meanwhile; then a new one is tried."""
+        """Send a request and read the answer, on a new connection if the kept one was closed. Raises MemberFailed."""
         if since_s is None:
             until_s, extend = self._loop.time() + self._settings.deadline_s, None
         else:
@@ -191,7 +191,7 @@ class Peers:
                 return answer
 
     def _due_s(self, member: CacheMember, request: BlockRequest, since_s: float) -> float:
-        """Once a member is avoided, its other requests get no more time: each would cost the program another timeout."""
+        """A request's deadline. Those to an avoided member get no more time: each would cost the program another timeout."""
         may_wait_longer = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.RELAY) and member.key not in self.avoided
         may_wait_longer = may_wait_longer and (request.op != MemberOp.RELAY or member.key not in self.shunned)
         return self.peer_timeout.due_s(since_s, request.ref if may_wait_longer else None)

@@ -19,7 +19,7 @@ _MASK: Final = (1 << 64) - 1
 
 
 class CacheMember(NamedTuple):
-    """See meta.proto's GroupMember."""
+    """A member of a cache group, as in meta.proto's GroupMember."""
 
     key: bytes
     host: str
@@ -29,13 +29,13 @@ class CacheMember(NamedTuple):
 
 
 def _mixed(number: int) -> int:
-    """64 bits, each of which depends on all 64 bits of the number."""
+    """Hash a number to 64 bits, each of which depends on all 64 bits of the number."""
     number = (number ^ number >> 32) * 0xBF58476D1CE4E5B9 & _MASK
     return (number ^ number >> 32) * 0x94D049BB133111EB & _MASK
 
 
 class BlockPlacement:
-    """For one list of members."""
+    """Ranks the members for each block, for one list of members."""
 
     def __init__(self, members: Iterable[CacheMember]) -> None:
         self._keepers = [member for member in members if member.weight]

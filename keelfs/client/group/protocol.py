@@ -59,7 +59,7 @@ NO, YES, WAIT = (FRAME.pack(kind, 0, 0) for kind in (FrameKind.NO, FrameKind.YES
 
 
 class BlockRequest(NamedTuple):
-    """With `segments`, the answer holds only that many from `first` on, followed by the trailer and the hashes."""
+    """A request to a member. With `segments`, the answer has only that many from `first` on, then trailer and hashes."""
 
     op: int
     ref: BlockRef
@@ -69,7 +69,7 @@ class BlockRequest(NamedTuple):
 
     @property
     def end_bytes(self) -> int:
-        """So many bytes at the end of an answer include the trailer and the hashes."""
+        """The number of bytes at the end of an answer that suffice to include the trailer and the hashes."""
         return block.trailer_bytes_max(self.ref.size) + block.hashes_bytes(self.ref.size)
 
     @property
@@ -87,7 +87,7 @@ class BlockRequest(NamedTuple):
 
 
 def decode(raw: memoryview) -> BlockRequest:
-    """Raises MemberUnfit."""
+    """Decode a member's request. Raises MemberUnfit."""
     if len(raw) != REQUEST.size:
         raise MemberUnfit("it does not follow the protocol")
     op, slice_id, number, size, ino, offset, first, count = REQUEST.unpack(raw)
@@ -108,7 +108,7 @@ def parts_for(request: BlockRequest, get: Get) -> list[Buffer]:
 
 
 def getter(data: Buffer) -> Get:
-    """For a holding in memory."""
+    """A function that reads ranges of a holding in memory."""
     return lambda offset, length: memoryview(data)[offset:][:length]
 
 

@@ -17,8 +17,8 @@ _RECORDS_PER_KEY: Final = 1 << 16
 
 
 class RecordCipher:
-    """Both ends make one from the same `secret` and `purpose`. No two directions or connections may share both. One thread
-    uses it at a time. The methods are those of Cipher, without the number."""
+    """Encrypts one direction of a connection. Both ends make one from the same `secret` and `purpose`, which no other direction
+    or connection may share. For one thread at a time. The methods are those of Cipher, without the number."""
 
     __slots__ = ("_cipher", "_key", "_number")
 
@@ -42,7 +42,7 @@ class RecordCipher:
         return self._cipher.decrypt_into(number, record, data)
 
     def _next(self) -> int:
-        """It may replace the cipher."""
+        """Count a record and return its number. This may replace the cipher."""
         if self._number == _RECORDS_PER_KEY:
             self._derive(self._key, b"next key")
         self._number += 1

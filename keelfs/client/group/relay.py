@@ -46,7 +46,7 @@ class Transfer:
         return self.data[self.filled : self.filled + length] if is_valid else None
 
     def take(self, data: memoryview) -> bool:
-        """The whole answer has come in one piece. False if that is impossible."""
+        """Accept a whole answer that has come in one piece. False if it is too long, or some has come before."""
         if self.data or len(data) > self.limit:
             return False
         self.data = data
@@ -64,7 +64,7 @@ class Transfer:
         self.advance(0)
 
     def changed(self) -> asyncio.Future[bool]:
-        """Done at the next `advance` or `fail`. It is shared: do not cancel it."""
+        """A future that is done at the next `advance` or `fail`. It is shared: do not cancel it."""
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
         return self._changed

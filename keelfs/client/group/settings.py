@@ -20,7 +20,7 @@ _SEED_FILE: Final = "group-seed"
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
-    """`listen`: by default the address from which this machine reaches the servers; port 0 is any free one."""
+    """A member's settings. `listen`: by default the address from which it reaches the servers; port 0 is any free one."""
 
     name: str
     weight: int
@@ -34,7 +34,7 @@ class GroupSettings:
     def given(
         cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int, *, is_encrypted: bool = True
     ) -> Self | None:
-        """From the command line; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
+        """Validate the command line's settings; None without a name. Default weight: the cache's GiB. Raises ClientError."""
         if not name:
             if weight is not None or listen:
                 raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=ExitCode.USAGE)

@@ -26,7 +26,7 @@ def range_of(ino: int) -> int:
 
 
 class Homes(Generic[T]):
-    """`default` is the home of all other inodes. `on_add` gets what `restore` takes."""
+    """The home of each inode; `default` for those never added. `on_add` gets what `restore` takes."""
 
     def __init__(self, default: T, on_add: Callable[[T, int, int], None]) -> None:
         self._on_add = on_add

@@ -23,12 +23,12 @@ class VolumeLog:
     _meta: MetaClient | None = None
 
     async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
-        """As `MetaClient.connect`."""
+        """Connect to the volume, as `MetaClient.connect` does."""
         self._meta = await MetaClient.connect(url, name, **options)
         return self._meta
 
     async def recover(self, data: StoreDataPath, keyring: Keyring, files: FileSystem) -> None:
-        """The last step before the file system serves. Raises FsError."""
+        """Recover an earlier process's state, if any, as the last step before the file system serves. Raises FsError."""
 
     async def close(self) -> None:
         """Call this also if `connect` or a later step has failed."""

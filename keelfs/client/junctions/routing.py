@@ -178,8 +178,8 @@ class Junctions:
         return self._routed.call("fsync", _unchanged, ino, fh, datasync)
 
     def fsyncdir(self, ino: int, fh: int) -> Any:
-        """It covers the volumes below the directory too: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not
-        send, and any directory can be the mount point of a bind mount."""
+        """Sync a directory and the volumes below it: `sync MOUNTPOINT` stands in for syncfs, which most kernels do not send,
+        and any directory can be the mount point of a bind mount."""
         if self.is_routing and ino == self.root:
             return self.volumes.sync(lambda client: client.operations.fsyncdir(client.files.root, fh))
         if self.is_routing and (unsaved := self.volumes.unsaved() - {self.volumes.top}):
@@ -308,7 +308,7 @@ class _Routed:
         return await result_of(self._tree.attributes.getattr(junction.above.shown(parent_of(junction.attr)), None))
 
     async def looked_up(self, answer: Attr | Awaitable[Attr | None], volume: AttachedVolume | None = None) -> Attr | None:
-        """`volume`: whose answer it is, unless `_show_entry` has seen it."""
+        """Await a lookup's answer and map it for callers. `volume`: whose answer it is, unless `_show_entry` has seen it."""
         found = answer if isinstance(answer, Attr) else await answer
         if found is None:
             return None
@@ -323,8 +323,8 @@ class _Routed:
         return self._remove_after_copy(call, parent, name, caller)
 
     async def _remove_after_copy(self, call: str, parent: int, name: bytes, caller: Caller) -> None:
-        """After EXDEV, `mv` copies a tree, and then removes it. Each removal in that tree waits until the copy is durable, or a
-        crash could lose both. It fails if the volume of the copy has refused a change."""
+        """Remove a name once its copy in another volume is durable. After EXDEV, `mv` copies a tree and then removes it, and a
+        crash could lose both. Fail if the volume of the copy has refused a change."""
         volumes, ino = self.volumes, await self._ino_of(parent, name, caller)
         if unsaved := volumes.unsaved() & {*volumes.moves.values()}:
             for target in unsaved & {*map(volumes.moves.get, (ino, *await self.way_up(parent, self._tree.root)))}:
@@ -339,7 +339,7 @@ class _Routed:
             volumes.set_move(ino, None)
 
     async def _ino_of(self, parent: int, name: bytes, caller: Caller) -> int:
-        """0 if the name does not exist."""
+        """The inode that a name leads to; 0 if the name does not exist."""
         found: Attr | None = await result_of(self.call("lookup", self._show_entry, parent, name, caller))
         return 0 if found is None else found.ino
 
@@ -356,7 +356,7 @@ class _Routed:
         return list(found)
 
     def getxattr(self, ino: int, name: bytes, caller: Caller) -> Any:
-        """Commands ask for these two, to find the volume of a path (config/target.py)."""
+        """Read an attribute. TARGET and ROOT are answered here: commands find a path's volume by them (config/target.py)."""
         if name == TARGET and (junction := self.volumes.junctions.get(ino)) is not None:
             return self._target(junction)
         if name == ROOT:
@@ -382,7 +382,7 @@ class _Routed:
             volume.client.operations.locks.release(ino, fh)
 
     async def opendir(self, ino: int, caller: Caller) -> Opened:
-        """The handle stays with its volume, even if the junction is detached."""
+        """Open a directory. The handle stays with its volume, even if the junction is detached."""
         at = await self.volumes.reach(ino)
         opened: Opened = await result_of(self._call_at(at, "opendir", _unchanged, caller))
         if at[1] is not self._top:
@@ -397,7 +397,7 @@ class _Routed:
         return self._call_later(self._inherited(ino, fh), name, show, [fh, *arguments], options)
 
     async def _inherited(self, ino: int, fh: int) -> tuple[AttachedVolume, VolumeClient, int]:
-        """For a directory that an earlier process has opened."""
+        """Restore the handle of a directory that an earlier process has opened."""
         at = await self.volumes.reach(ino)
         if at[1] is not self._top:
             self._directories[fh] = at
@@ -426,7 +426,7 @@ class _Routed:
         return self._show_attr(volume, made[0]), made[1]
 
     def _show_entry(self, volume: AttachedVolume, attr: Any) -> Any:
-        """For the attributes, if any, that a name leads to. They tell of new junctions, and of detached ones."""
+        """Map the attributes that a name leads to, if any, for callers. Learn of new and detached junctions from them."""
         if attr is None:
             return None
         junction = self.volumes.junctions.get(attr.ino)
@@ -468,7 +468,7 @@ class _Routed:
 
 
 def _kept(arguments: Sequence[Any]) -> list[Any]:
-    """For a call that has to wait: the data of a write is valid only until then."""
+    """Copy the buffers among the arguments of a call that has to wait: a write's data is valid only until then."""
     return [memoryview(bytes(one)) if isinstance(one, memoryview) else one for one in arguments]
 
 

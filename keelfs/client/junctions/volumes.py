@@ -63,7 +63,7 @@ class VolumeClient:
 
 @dataclass(slots=True, eq=False)
 class Junction:
-    """`attr`: of the directory itself. `volume`: the one that it names, once that is known."""
+    """A junction that the client has met. `attr`: of the directory itself. `volume`: the one it names, once that is known."""
 
     attr: Attr
     above: AttachedVolume
@@ -73,7 +73,7 @@ class Junction:
 
     @property
     def bound(self) -> AttachedVolume | None:
-        """Its volume, if the client shows that here."""
+        """The junction's volume, if the client shows that here."""
         return self.volume if self.volume is not None and self.volume.junction is self else None
 
 
@@ -109,31 +109,31 @@ class TreeLog:
         """Tell them what earlier processes have seen."""
 
     def of_volume(self, name: str) -> VolumeLog:
-        """For a volume that is about to be opened."""
+        """The log of a volume that is about to be opened."""
         return VolumeLog()
 
     def begin_serving(self, name: str) -> None:
-        """The volume is open, and reaches the kernel."""
+        """Called when the volume is open, and reaches the kernel."""
 
     def unsaved(self) -> list[str]:
         """The volumes that are not open, and have unsaved or lost changes of an earlier process."""
         return []
 
     def released(self, volume: AttachedVolume, ino: int, fh: int) -> None:
-        """The kernel has closed a file of a volume that is not open."""
+        """Called when the kernel has closed a file of a volume that is not open."""
 
     def junction(self, ino: int, junction: Junction | None) -> None:
-        """A junction is new, or shows another volume. None: it is gone."""
+        """Record that a junction is new, or shows another volume. None: it is gone."""
 
     def move(self, ino: int, target: AttachedVolume | None) -> None:
-        """See AttachedVolumes.set_move."""
+        """Record the start or the end of a move to another volume (AttachedVolumes.set_move)."""
 
     def homes(self, volume: AttachedVolume, number: int, bitmap: int) -> None:
-        """An inode in this bitmap of Homes is shown, perhaps not for the first time."""
+        """Record that an inode in this bitmap of Homes is shown, perhaps not for the first time."""
 
 
 class AttachedVolumes:
-    """`start` opens the volume with a name, and raises ClientError or FsError."""
+    """The volumes and junctions of a client's tree. `start` opens a volume by name, and raises ClientError or FsError."""
 
     def __init__(self, top: VolumeClient, start: Callable[[str], Awaitable[VolumeClient]], log: TreeLog) -> None:
         self.top = AttachedVolume(top.meta.url.volume, top)
@@ -161,12 +161,12 @@ class AttachedVolumes:
         return any(one.opening is not None and not one.opening.done() for one in self._by_name.values())
 
     def clients(self) -> list[VolumeClient]:
-        """Of the top and of the open volumes."""
+        """The clients of the top volume and of the open ones."""
         assert self.top.client is not None
         return [self.top.client, *self.open.values()]
 
     def set_junction(self, ino: int, junction: Junction | None) -> None:
-        """None: the directory is no junction any more."""
+        """Register a junction, or with None remove it."""
         if junction is None:
             del self.junctions[ino]
         else:
@@ -174,7 +174,7 @@ class AttachedVolumes:
         self.log.junction(ino, junction)
 
     def set_move(self, ino: int, target: AttachedVolume | None) -> None:
-        """A program is about to copy a file or a tree to another volume, and then to remove it. None: it has."""
+        """Record that a program is about to copy a file or tree to another volume and then remove it. None: it is done."""
         self.moves.pop(ino, None)
         if target is not None:
             self.moves[ino] = target
@@ -203,7 +203,7 @@ class AttachedVolumes:
         return volume, volume.client, volume.root
 
     async def reach(self, ino: int) -> tuple[AttachedVolume, VolumeClient, int]:
-        """The same, for an inode whose volume may be unknown or closed. Raises FsError."""
+        """Return what `find` does, after opening the inode's volume if it is unknown or closed. Raises FsError."""
         while (found := self.find(ino)) is None:
             junction = self.junctions.get(ino)
             try:
@@ -257,7 +257,7 @@ class AttachedVolumes:
     # sessions
 
     async def client_of(self, volume: AttachedVolume) -> VolumeClient:
-        """Opens the volume if necessary. Raises FsError."""
+        """The volume's client, which is opened if necessary. Raises FsError."""
         if volume in self.open and self.open[volume].has_ended:  # it was destroyed, and may have been created anew
             self._close(volume)
         volume.calls += 1
@@ -292,7 +292,7 @@ class AttachedVolumes:
         return None
 
     def _idle(self) -> list[AttachedVolume]:
-        """Those that can be closed, least recently used first. One that is cut off may still have changes to send."""
+        """The volumes that can be closed, least recently used first. One that is cut off may still have changes to send."""
         found = [
             volume
             for volume, one in self.open.items()
@@ -330,7 +330,7 @@ class AttachedVolumes:
             volume.closing = None
 
     def allow_caching(self, volume: AttachedVolume, *, allowed: bool) -> None:
-        """The kernel has one setting for all volumes."""
+        """Record whether a volume allows caching. The kernel has one setting, so it caches only if all volumes do."""
         if self.kernel is not None and volume.may_cache != allowed:
             volume.may_cache = allowed
             self.kernel.allow_caching(all(one.may_cache for one in self._by_name.values()))

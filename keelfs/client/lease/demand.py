@@ -32,7 +32,7 @@ class _History:
 
 
 class Demand:
-    """`clock`: monotonic seconds."""
+    """Decides which directories are worth a lease. `clock`: monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -52,13 +52,13 @@ class Demand:
         return worth
 
     def changed_elsewhere(self, ino: int) -> None:
-        """Another mount has changed the directory."""
+        """Mark a directory that another mount has changed as contended."""
         history = self._history(ino)
         history.changes = 0
         history.contended_until_s = max(history.contended_until_s, self._clock() + QUIET_S)
 
     def recalled(self, ino: int) -> None:
-        """Another mount needs the directory."""
+        """Back off from a directory that another mount needs, for longer each time that this recurs."""
         history, now_s = self._history(ino), self._clock()
         if now_s > history.contended_until_s + QUIET_MAX_S:
             history.quiet_s, history.needed = QUIET_S, CHANGES_MIN

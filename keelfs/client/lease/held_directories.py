@@ -135,7 +135,7 @@ class HeldDirectories:
             touched.update(named)
 
     def _take(self, lease: pb.Lease, touched: set[int]) -> None:
-        """`touched`: inodes that this mount may have changed at the service after it collected the lease's records."""
+        """Load a granted lease, or give it back. `touched`: inodes that this mount may have changed since it was collected."""
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())
@@ -158,7 +158,7 @@ class HeldDirectories:
             asyncio.get_running_loop().call_soon(self.recall, notification.recall.ino)
 
     def recall(self, what: int) -> None:
-        """The service asks for a directory, a report, or everything. A directory that is not here is on its way back."""
+        """Answer the recall of a directory, a report, or everything. A directory that is not here is on its way back."""
         if what == pb.Recall.EVERYTHING:
             self._forget_all()
         if what in (pb.Recall.REPORT, pb.Recall.EVERYTHING):
@@ -179,7 +179,7 @@ class HeldDirectories:
                 self._left(state.drop(ino), ())
 
     def removed(self, ino: int) -> None:
-        """The change that is about to enter the journal has removed an inode's last name. That also ends its lease."""
+        """Drop an inode and its lease, when the change that removes its last name is about to enter the journal."""
         self.state.drop(ino)
         self.departures.mark(ino)
         self.gate = self.state.version
@@ -188,7 +188,7 @@ class HeldDirectories:
             self._link.sender.send_frame(pb.ClientFrame(opened=[ino]))
 
     def note_trash_listing(self, ino: int) -> None:
-        """A directory of the trash was listed. The next removal may add an entry to it."""
+        """Remember that a directory of the trash was listed. The next removal may add an entry to it."""
         if len(self._listed_trash) >= _LISTED_TRASH_MAX:
             self._invalidate_trash()
         self._listed_trash.add(ino)
@@ -206,7 +206,7 @@ class HeldDirectories:
             self._give_back(ino)
 
     def trim(self) -> None:
-        """While the state is too large, return the least recently changed directories, or the oldest files of large ones."""
+        """Return the least recently changed directories, or the oldest files of large ones, until the state fits."""
         state = self.state
         while state.is_full and state.directories:
             ino = next(iter(state.directories))
@@ -219,7 +219,7 @@ class HeldDirectories:
             self.gate = self.journal.last
 
     def reset(self, *, connected: bool) -> None:
-        """A stream has ended or begun. The service recalls everything on the new one."""
+        """Drop all leases when a stream ends or begins. The service recalls everything on the new one."""
         self._stream = object() if connected else None
         self.journal.leases_ended()
         self.state.clear()
@@ -231,7 +231,7 @@ class HeldDirectories:
         self._left(inodes, directories)
 
     def _left(self, inodes: Collection[int], directories: Collection[int]) -> None:
-        """These inodes have left the state."""
+        """Invalidate inodes that have left the local state, and tell the service which of them are open."""
         self.gate = self.journal.last
         for ino in inodes:
             self.departures.mark(ino)

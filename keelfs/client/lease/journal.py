@@ -62,8 +62,8 @@ class _Queued(NamedTuple):
 
 
 class Journal:
-    """`last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a quota. `lost`: how many replays
-    have set changes aside."""
+    """The unanswered write-back changes. `last`: the newest change. `cost_bytes`: the most that the unanswered changes add to a
+    quota. `lost`: how many replays have set changes aside."""
 
     def __init__(
         self, link: SessionLink, applied: Callable[[pb.Request, pb.Response], None], failed: Callable[[], None]
@@ -122,7 +122,7 @@ class Journal:
         packer.on_ready = self._ship_now
 
     def set_aside_in(self, aside_files: SetAsideFiles) -> None:
-        """No replay begins before this call."""
+        """Set where refused changes are set aside. No replay begins before this call."""
         self._aside_files = aside_files
         self._replay_if_due()
 
@@ -159,7 +159,7 @@ class Journal:
             self._await(request, changes, answer)
 
     def report_loss(self, why: str) -> None:
-        """Changes of another process are lost, and no fsync has reported it."""
+        """Make fsync report that changes of another process are lost."""
         self._unreported.add(ANY)
         self._why_lost = why
 
@@ -185,7 +185,7 @@ class Journal:
         return self._queue[0].version if self._queue and self.packer is not None and self.packer.is_behind else 0
 
     def abandon(self, error: FsError) -> None:
-        """The session has ended. The next one cannot use its numbers, so all unanswered changes are set aside."""
+        """Set all unanswered changes aside, because the session has ended and the next one cannot use its numbers."""
         self._ended = (self.last, error)
         if self.packer is not None:
             self.packer.clear()
@@ -196,11 +196,11 @@ class Journal:
             self._replay_if_due()
 
     def leases_ended(self) -> None:
-        """All changes so far may arrive late."""
+        """Record that all changes so far may arrive late."""
         self._late_until = self.last
 
     def fail_locks(self, error: FsError) -> None:
-        """The session has lost its locks."""
+        """Fail the waiting requests about locks, because the session has lost its locks."""
         self._refuse_waiting(error, lambda request: request.WhichOneof("op") in OF_LOCKS)
 
     def _refuse_waiting(self, error: FsError, is_meant: Callable[[pb.Request], bool]) -> None:
@@ -221,7 +221,7 @@ class Journal:
         answer.add_done_callback(partial(self._answered, request, changes))
 
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
-        """As one request if possible. A new grant may allow no batches, and spilled data may be too much for one."""
+        """Send changes as one request if possible. A new grant may allow no batches, and spills may be too large for one."""
         request = batch.request() if batch is not None and self._link.attachment.terms.read_write else None
         if request is None:
             for change in changes:
@@ -277,7 +277,7 @@ class Journal:
         self._sender.flush()
 
     def hurry(self) -> None:
-        """Another mount waits for all changes so far."""
+        """Send all changes so far at once, because another mount waits for them."""
         self.batcher.seal()
         if self.packer is not None:
             self.packer.hurry()
@@ -303,7 +303,7 @@ class Journal:
         self._replay_if_due()
 
     def cancelled(self, answer: _Answer) -> bool:
-        """The service has refused a change because of an earlier one. Returns whether its caller has to go on waiting."""
+        """Queue a change for replay that was refused because of an earlier one. Returns whether its caller must wait."""
         change = self._following.pop(answer, None)
         if change is not None:
             self._fail(change)
@@ -326,7 +326,7 @@ class Journal:
             self._replaying = asyncio.create_task(self._run_replay(self._aside_files), name="replay of the journal")
 
     async def _run_replay(self, aside_files: SetAsideFiles) -> None:
-        """Changes count as answered only at the end, so fsync and `keelfs umount` wait for the copies."""
+        """Replay the queued changes. They count as answered only at the end, so fsync and umount wait for the copies."""
         done: list[_Queued] = []
         replay = self._replay = JournalReplay(aside_files, lambda request: self._send_again(request, done[-1].version))
         while self._queue:
@@ -427,8 +427,8 @@ class Journal:
         return not self._unreported.isdisjoint((ANY, self._link.attachment.root))
 
     def settled(self, ino: int = ANY) -> asyncio.Future[None] | None:
-        """Completes when all changes so far are durable. None: they are. After a loss it raises EIO: for the next caller, and
-        once for each inode concerned, so that one program's fsync does not hide the loss from another."""
+        """A future that completes when all changes so far are durable; None if they are. After a loss it raises EIO: for the
+        next caller, and once for each inode concerned, so that one program's fsync does not hide the loss from another."""
         if not self._order and self._unreported.isdisjoint((ANY, ino)):
             return None
         future = self._loop.create_future()
@@ -448,7 +448,7 @@ class Journal:
 
 
 async def _survive(step: Awaitable[None], replay: JournalReplay) -> None:
-    """A bug in one step must not block the mount, nor cost the other files."""
+    """Run one step of a replay, and report any exception as a loss. A bug must not block the mount or cost other files."""
     try:
         await step
     except Exception as error:

@@ -50,7 +50,7 @@ class LocalStore:
         return value
 
     def inode(self, ino: int) -> Inode:
-        """Raises CorruptState if it is missing."""
+        """The inode with this number. Raises CorruptState if it is missing."""
         return self._unencoded.get(keys.inode(ino)) or load_known(self, ino)
 
     def put_inode(self, fields: list[int]) -> Inode:

@@ -47,7 +47,7 @@ _log = get_logger(__name__)
 
 @dataclass(slots=True, eq=False)
 class FilePack:
-    """`first`: the local slice of its first commit. `ready`: its commits can be sent. `parts`: the data of their slices."""
+    """A pack of files. `first`: its first commit's local slice. `ready`: its commits can be sent. `parts`: their data."""
 
     slice: int
     first: int
@@ -101,7 +101,7 @@ class Packer:
         return parts if not self._codec.is_encrypted or self._encrypt(commit, parts) else None
 
     def admit_inline(self, commit: pb.CommitSlices) -> list[bytes] | None:
-        """As `admit`, in a burst (batcher.py): inline, the file would cost the servers twice the time. None: it stays so."""
+        """Admit an inline commit of a burst (batcher.py) to a pack, which halves the servers' time. None: it stays inline."""
         parts = self.admit(commit) if commit.slices[0].size > self._packed_above and not self._codec.is_encrypted else None
         commit.spills = parts is not None
         return parts
@@ -141,20 +141,20 @@ class Packer:
             self._uploader.run_in_background(self._upload(pack, b"".join(pack.parts)))
 
     def hurry(self) -> None:
-        """Another mount waits for everything so far."""
+        """Close the current pack and shorten the uploads' deadlines, because another mount waits for everything so far."""
         self.close_pack()
         for pack in self._uploading:
             if len(pack.timers) == 1:
                 self._limit(pack, RECALLED_S)
 
     def sent(self, pack: FilePack) -> None:
-        """One of the pack's commits has gone to the session. After the last one, the pack's number is settled."""
+        """Count a commit of the pack that has gone to the session. After the last one, the pack's number is settled."""
         pack.commits.pop()
         if not pack.commits:
             self._slice_ids.settled(pack.slice)
 
     def clear(self) -> None:
-        """The session has ended: no pack will be committed. Those that are not stored keep their data in their commits."""
+        """Give up all packs, because the session has ended. Those that are not stored keep their data in their commits."""
         for pack in [*self._uploading, *filter(None, [self.filling])]:
             self._finish(pack)
         self.filling = self._next_slice = None

@@ -33,8 +33,8 @@ class Rest:
 
 
 class PartialDirectories:
-    """`rests`: by directory. `resolved`: names for which a missing entry means that there is none. A new set replaces it when
-    names become unknown again, which outdates the loads in progress."""
+    """The leased directories that are only partly loaded. `rests`: by directory. `resolved`: names for which a missing entry
+    means that there is none. A new set replaces it when names become unknown again, which outdates the loads in progress."""
 
     def __init__(self) -> None:
         self.rests: dict[int, Rest] = {}
@@ -46,19 +46,19 @@ class PartialDirectories:
         return self._weight > FILTERED_MAX
 
     def begin(self, ino: int, *, is_listed: bool) -> None:
-        """A directory is partial from now on. `is_listed`: the service has no other entries than the local state."""
+        """Mark a directory as partial. `is_listed`: the service has no other entries than the local state."""
         if ino not in self.rests:
             self.rests[ino] = Rest(None if is_listed else 0)
             self._weight += _EMPTY_FILTER
 
     def end(self, ino: int) -> None:
-        """A lease has ended. The caller moves the gate."""
+        """Forget a directory whose lease has ended. The caller moves the gate."""
         if (rest := self.rests.pop(ino, None)) is not None:
             self._weight -= rest.weight
             self.forget_resolved()
 
     def forget_resolved(self) -> None:
-        """The caller moves the gate."""
+        """Forget which names were resolved. The caller moves the gate."""
         self.resolved = set()
 
     def add_to_filter(self, ino: int, names: Sequence[bytes]) -> None:

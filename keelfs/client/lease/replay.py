@@ -61,7 +61,7 @@ class _Copy(NamedTuple):
 
 
 class JournalReplay:
-    """`send` has a change applied, or raises FsError. `affected`: the inodes whose changes are not all in place."""
+    """Replays a failed journal. `send` applies a change, or raises FsError. `affected`: inodes with changes not in place."""
 
     def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
         self.affected: set[int] = set()
@@ -126,7 +126,7 @@ class JournalReplay:
         return None
 
     async def _hits_unmoved(self, request: pb.Request) -> bool:
-        """The service cannot tell: it compares `Request.found` only with what other mounts have changed."""
+        """Whether a change would remove a file that a refused rename left in place. The service checks only others' changes."""
         kind = request.WhichOneof("op") or ""
         names = footprint.names(kind, getattr(request, kind)) if kind in footprint.REMOVING else ()
         for name, meant in zip_longest(names, request.found[: len(names)]):
@@ -149,7 +149,7 @@ class JournalReplay:
         return True
 
     async def _note_unmoved(self, request: pb.Request) -> dict[Name, int]:
-        """Returns the names that a rename should have taken from their inodes."""
+        """Record and return the names that a refused rename should have taken from their inodes."""
         moved = request.found[: 2 if request.rename.flags & RENAME_EXCHANGE else 1]
         kept = dict(zip(footprint.names("rename", request.rename), moved, strict=False))
         self._occupied |= kept
@@ -182,7 +182,7 @@ class JournalReplay:
         return self._aside_files.meta.root not in way or not self._exposed.isdisjoint(way)
 
     def _is_file_exposed(self, attr: Attr) -> bool:
-        """The same for a file. If it has several names, any of them may be exposed."""
+        """Whether a file is exposed (`_is_exposed`). If it has several names, any of them may be."""
         if attr.fields.nlink != 1 and not stat.S_ISDIR(attr.fields.mode):
             return attr.ino in self._exposed or bool(self._exposed and attr.fields.nlink)
         return self._is_exposed(attr.ino, attr.fields.parent)
@@ -260,7 +260,7 @@ class JournalReplay:
             await self._leave_out(kind, attr, error)
 
     async def _refuse_exchange(self, request: pb.Request, attr: Attr, error: FsError) -> None:
-        """Either file may have the new data, so both stay where they are."""
+        """Report a refused exchange. Either file may have the new data, so both stay where they are."""
         aside_files, names, why = self._aside_files, self._known | self._wanted, self._note(attr, error)
         kept = await self._note_unmoved(request)
         for (real, ino), wanted in zip(kept.items(), reversed(kept), strict=True):
@@ -268,7 +268,7 @@ class JournalReplay:
                 aside_files.listed.add(aside_files.path(wanted, names), aside_files.place(real, names | self._real), why)
 
     def _forget_if_in_place(self, ino: int) -> None:
-        """A rename is about to replace this inode."""
+        """Forget the wanted name of an inode that a rename is about to replace, if the inode is at that name."""
         if ino not in self._real and ino not in self._copies and ino not in self._unlinked:
             self._wanted.pop(ino, None)
 
@@ -349,7 +349,7 @@ class JournalReplay:
         return bool(change.mode & ~mode & (stat.S_IRWXG | stat.S_IRWXO))
 
     def _give_pack_an_owner(self, commit: pb.CommitSlices) -> pb.NewSlice | None:
-        """A commit takes the place of its pack's first one, if that was refused. Returns its slice if it is the first."""
+        """Let a commit replace its pack's first one, if that was refused. Returns its slice if it is the first."""
         first = commit.slices[0] if commit.slices else None
         if first is not None and first.slice in self._ownerless:
             first.digests = self._ownerless.pop(first.slice)

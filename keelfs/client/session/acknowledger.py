@@ -16,7 +16,7 @@ from keelfs.protos import meta_pb2 as pb
 
 
 class Acknowledger:
-    """For one stream. `write` sends a frame."""
+    """Acknowledges the invalidations of one stream. `write` sends a frame."""
 
     def __init__(self, write: Callable[[bytes], None], events: SessionEvents) -> None:
         self._holds_until = 0  # the last notice that concerned a file without a hold
@@ -38,7 +38,7 @@ class Acknowledger:
             self._tasks.add(asyncio.ensure_future(waiting)).add_done_callback(partial(self._finished, frame.notice))
 
     def close(self) -> None:
-        """The stream has ended."""
+        """Cancel the pending acknowledgements of a stream that has ended."""
         self._tasks.cancel()
 
     def _finished(self, notice: int, task: asyncio.Future[None]) -> None:
@@ -57,5 +57,5 @@ class Acknowledger:
 
 
 async def _all(waits: list[Awaitable[None]]) -> None:
-    """A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
+    """Wait for all. A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
     await asyncio.gather(*waits)

@@ -11,7 +11,7 @@ from keelfs.protos import meta_pb2 as pb
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """The defaults stand for a client that has not attached yet."""
+    """What an attach has returned. The defaults stand for a client that has not attached yet."""
 
     volume_id: int = 0
     root: int = 0  # the inode of the mounted directory
@@ -31,7 +31,7 @@ class Attachment:
 
     @classmethod
     def parse(cls, attached: pb.Attached) -> Attachment:
-        """Raises ClientError if this client cannot read the settings or the grant."""
+        """Parse the answer to an attach. Raises ClientError if this client cannot read the settings or the grant."""
         terms = Terms.parse(attached.grant_json)
         return cls(
             volume_id=attached.volume_id,

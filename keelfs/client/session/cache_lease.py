@@ -50,11 +50,11 @@ class CacheLease:
         return now_s >= self._until_s
 
     def overdue_s(self, now_s: float) -> float:
-        """Since when a renewal is due. Negative if none is."""
+        """The seconds for which a renewal has been due. Negative if none is."""
         return -math.inf if self.is_renewing else now_s - self._due_s
 
     def used(self) -> None:
-        """The stream has delivered an answer, which may be cached."""
+        """Start to enforce the lease's end, because the stream has delivered an answer that may be cached."""
         self.lapses_s = self._until_s
 
     def ask(self, now_s: float) -> bool:
@@ -65,7 +65,7 @@ class CacheLease:
         return True
 
     def renewed(self) -> None:
-        """The leader has granted the renewal."""
+        """Extend the lease after the leader has granted the renewal."""
         if self._asked_s is not None:
             self._until_s, self._asked_s = self._asked_s + TRUSTED_S - LINK_AGE_S * self.rests, None
             self.lapses_s = max(self.lapses_s, self._until_s)

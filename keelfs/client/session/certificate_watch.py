@@ -26,7 +26,7 @@ _log = get_logger(__name__)
 
 
 class CertificateWatch:
-    """For a client that has just connected with `tls`. `run` lasts until cancelled."""
+    """Watches the credentials of a client that has just connected with `tls`. `run` lasts until cancelled."""
 
     def __init__(self, meta: MetaClient, tls: TlsContext, token: TokenSource | None = None) -> None:
         self._meta = meta

@@ -46,7 +46,7 @@ _log = get_logger(__name__)
 
 
 class Connector:
-    """Call `start` or `resume`, and finally `close`."""
+    """Keeps a session connected. Call `start` or `resume`, and finally `close`."""
 
     def __init__(
         self,
@@ -217,7 +217,7 @@ class Connector:
         return await self._continue_with(found, self._session.id)
 
     async def _search_first(self) -> AttachedStream:
-        """Unlike a later search, this one has a user waiting for it, so it ends at anything that will not pass by itself."""
+        """Find a node for the first attach. A user is waiting, so give up at any error that will not pass by itself."""
         started_s = self._clock.time()
         while True:
             try:

@@ -96,7 +96,7 @@ def _decides(ended: StreamEnded) -> bool:
 
 
 class Dialer:
-    """`named`: the addresses in the URL. `attach_message` returns the session's Attach, as of now."""
+    """Finds a node that serves. `named`: the addresses in the URL. `attach_message` returns the session's current Attach."""
 
     def __init__(
         self,
@@ -157,7 +157,7 @@ class Dialer:
         return found
 
     def lost(self) -> None:
-        """The node in use does not serve any more: try the others first."""
+        """Try the other nodes first, because the one in use does not serve any more."""
         if self._current is not None:
             self._endpoints.demote(self._current)
         self._lost = self._current
@@ -207,7 +207,7 @@ class Dialer:
         return None
 
     async def stand_by(self) -> None:
-        """In a crowd, keep a standby connection to the best node besides the one in use."""
+        """Keep a standby connection to the best node besides the one in use, in a crowd."""
         attach, placement = self._attach_message(), self.placement
         nodes = [node for node in placement.ranked() if node != self._current] if placement.is_crowd and attach.session else []
         await self.standby.connect(nodes, pb.Standby(session=attach.session, secret=attach.secret), self._attach_s)

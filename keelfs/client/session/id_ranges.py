@@ -67,12 +67,12 @@ class IdRanges:
         return number
 
     async def available(self) -> None:
-        """After `take` has returned None: wait for the allocation that is under way. Raises FsError if it fails."""
+        """Wait for the allocation that is under way, after `take` has returned None. Raises FsError if it fails."""
         if self._allocation is not None:
             await _answered(self._allocation)
 
     def settled(self, number: int) -> None:
-        """The slice is committed, or will never be."""
+        """Record that a slice is committed, or never will be. A range is returned when all its numbers are settled."""
         at = bisect_right(self._firsts, number) - 1
         if at < 0:
             return  # from a previous session
@@ -92,7 +92,7 @@ class IdRanges:
                 self.settled(number)
 
     def clear(self) -> None:
-        """The session has ended, and its ranges with it."""
+        """Drop all ranges, which have ended with the session."""
         self._ranges.clear()
         self._firsts.clear()
         self._unsettled.clear()

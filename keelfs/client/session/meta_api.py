@@ -42,11 +42,11 @@ class MetaApi(Protocol):
         under a lease. For a lock that may wait, this sets `request.seq` at once."""
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
-        """Completes when all changes that were answered so far are durable. None: they are. Raises EIO if changes
-        under a lease were lost. `ino`: the inode that is being synced."""
+        """A future that completes when all changes that were answered so far are durable; None if they are. Raises EIO if
+        changes under a lease were lost. `ino`: the inode that is being synced."""
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """Completes when all other mounts show the answered changes of this file's contents. None: they do. Do not wait while
+        """Wait until all other mounts show the answered changes of this file's contents. None: they do. Do not wait while
         holding the file's lock or a page in the kernel: the other mount may be waiting for this one to drop its pages."""
 
     def check_lease(self) -> Awaitable[None] | None:
@@ -57,7 +57,7 @@ class MetaApi(Protocol):
         """Like `settled`, but leaves it to fsync to report lost changes."""
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """A program closes a file whose data is committed. Completes when a crash would leave a new file whole or absent."""
+        """What the close of a committed file waits for, so that a crash would leave a new file whole or absent."""
 
     def is_leased(self, ino: int) -> bool:
         """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""

@@ -58,7 +58,7 @@ class LeaseRouter(Protocol):
 
     @property
     def version(self) -> int:
-        """No leased inode has a later version."""
+        """An upper bound of the versions of all leased inodes."""
 
     # as in MetaClient
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
@@ -238,7 +238,7 @@ class MetaClient:
             self.router.released(ino)
 
     def make_conditional(self, versions: dict[int, int]) -> None:
-        """A commit of one of these files is refused if another mount has written the file since its version; with 0, always."""
+        """Have commits of these files refused if another mount has written the file since its version; with 0, always."""
         # A file that was leased has a local version. The service has given its changes later ones.
         least = 0 if self.router is None else self.router.version
         self.session.make_conditional(

@@ -120,7 +120,7 @@ async def open_stream(
 async def _open(
     address: Address, attach: pb.Attach, timeout_s: float, tls: ssl.SSLContext | None, last: ClientStream | None
 ) -> tuple[ClientStream, pb.Attached, float] | None:
-    """None: the node has closed a TLS connection at once, without a word."""
+    """Connect to a node and attach. None if the node has closed a TLS connection at once, without an answer."""
     stream, began_s = None, lease_time()
     try:
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
@@ -148,7 +148,7 @@ async def _open(
 
 
 async def round_trip_s(address: Address, timeout_s: float) -> float | None:
-    """Of a TCP handshake, as the kernel has timed it: a busy process would add its own delays. None: there was no answer."""
+    """The time of a TCP handshake, or None without an answer. The kernel times it: a busy process would add delays."""
     with contextlib.suppress(OSError):  # TimeoutError is one
         async with asyncio.timeout(timeout_s):  # noqa: TID251  # no operation runs this
             transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, address.host, address.port)

@@ -29,7 +29,7 @@ _BYTES_MAX: Final = 64 << 10
 
 
 class Whereabouts(NamedTuple):
-    """`cluster` is as in Attached, and `nodes` are client addresses."""
+    """A cluster's id, as in Attached, and the client addresses of its nodes."""
 
     cluster: str = ""
     nodes: tuple[str, ...] = ()
@@ -46,7 +46,7 @@ class NodeNote:
         self._writer = ThreadPoolExecutor(1, "note")  # one, so that the newest list is written last
 
     def read(self) -> Whereabouts:
-        """Empty if the file is missing or invalid, or about another URL. Blocks."""
+        """Read the note; empty if the file is missing or invalid, or about another URL. Blocks."""
         try:
             with self.path.open("rb") as file:
                 found = json.loads(file.read(_BYTES_MAX))
@@ -69,7 +69,7 @@ class NodeNote:
             self._writer.submit(self._write, now)
 
     def remove_if_needless(self) -> None:
-        """After an unmount: remove a note that says no more than the URL."""
+        """Remove the note after an unmount, if it says no more than the URL."""
         if set(self.read().nodes) <= set(map(str, self.url.addresses)):
             with contextlib.suppress(OSError):
                 self.path.unlink()

@@ -31,7 +31,7 @@ _MEASUREMENTS: Final = 3
 
 @dataclass(slots=True)
 class Placement:
-    """`wish`: AUTO, LEADER or an address. The other fields are what the client has learned. Raises ClientError."""
+    """Ranks the nodes for a client. `wish`: AUTO, LEADER or an address. The other fields are learned. Raises ClientError."""
 
     wish: str = LEADER
     is_snapshot: bool = False
@@ -70,7 +70,7 @@ class Placement:
 
     @property
     def takes_any_node(self) -> bool:
-        """For Attach.any_node. A mount of a snapshot needs no leader, so it does not have to know one."""
+        """Whether any node may serve (Attach.any_node). A mount of a snapshot does not have to know a leader."""
         return self.spreads or (self.is_snapshot and self.wish != LEADER)
 
     def unmeasured(self) -> list[Address]:

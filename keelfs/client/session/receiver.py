@@ -72,7 +72,7 @@ class FrameReceiver:
         self._ticks.reset(TICK_S)
 
     def drop_lease(self) -> None:
-        """The caller is about to reset the caches, and nothing fills them until the next stream."""
+        """Discard the lease. The caller is about to reset the caches, and nothing fills them until the next stream."""
         self.lease = CacheLease()
 
     async def serve(self, stream: ClientStream) -> StreamEnded | AttachedStream:
@@ -177,7 +177,6 @@ class FrameReceiver:
     # the lease on the caches
 
     def check_lease(self) -> Awaitable[None] | None:
-        """See MetaApi."""
         lease, now_s = self.lease, lease_time()
         if lease.rests and self._must_wait(now_s):
             return self._until_renewed()
@@ -195,7 +194,7 @@ class FrameReceiver:
         self._renewal.clear()
 
     def _must_wait(self, now_s: float) -> bool:
-        """The caches are about to be used. Renews the lease if that is due, and returns whether the use has to wait for it."""
+        """Renew the lease if that is due, and return whether a use of the caches has to wait for the renewal."""
         if self.connected and self._renew():
             self._ticks.reset(TICK_S)
         return self.lease.is_over(now_s) and self._is_resting()
@@ -208,7 +207,7 @@ class FrameReceiver:
         return placement.is_crowd and placement.has_proxies and self.connected and not any(self._events.needs_lease.ask())
 
     def _end_if_lapsed(self) -> bool:
-        """If the lease has lapsed and does not rest, end the stream, reset the caches, and return True."""
+        """End the stream and reset the caches if the lease has lapsed and does not rest. Returns whether it did."""
         if lease_time() < self.lease.lapses_s or self._is_resting():
             return False
         self.stop(StreamEnded(StreamEnd.LOST, "the lease on the caches was not renewed in time"))
@@ -228,7 +227,7 @@ class FrameReceiver:
             self._sender.send_frame(frame)
 
     def _renew(self) -> bool:
-        """Returns whether a renewal was due."""
+        """Ask for a renewal if one is due, and return whether it was."""
         if not self.lease.ask(lease_time()):
             return False
         self.lease.rests = self._may_rest()

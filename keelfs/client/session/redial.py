@@ -40,7 +40,7 @@ class Endpoints:
 
     @property
     def all(self) -> tuple[Address, ...]:
-        """In the order in which to try them."""
+        """All addresses, in the order in which to try them."""
         return tuple(self._order)
 
     def learn(self, addresses: Iterable[Address]) -> None:
@@ -51,13 +51,13 @@ class Endpoints:
         self._order = [*kept, *(address for address in wanted if address not in kept)]
 
     def prefer(self, address: Address) -> None:
-        """The address worked: try it first."""
+        """Move an address that worked to the front."""
         if address in self._order:
             self._order.remove(address)
         self._order.insert(0, address)
 
     def demote(self, address: Address) -> None:
-        """The address failed: try it last."""
+        """Move an address that failed to the back."""
         if address in self._order:
             self._order.remove(address)
             self._order.append(address)
@@ -83,7 +83,7 @@ class DialRound:
         return address
 
     def failed(self, address: Address, hint: Address | None) -> None:
-        """The node does not serve. `hint`: the leader that it named, if any."""
+        """Record that a node does not serve, and try next the leader that it named (`hint`), if any."""
         self._under_way.discard(address)
         if hint is None or hint in self._under_way or self._hints >= HINTS_PER_ROUND:
             return
@@ -95,7 +95,7 @@ class DialRound:
         self._line.appendleft(hint)
 
     def referred(self, address: Address, nodes: Sequence[Address]) -> None:
-        """The node's Raft group lacks the volume. The nodes that it has named come next, unless they were tried."""
+        """Try next the untried nodes that a referral names, because this node's Raft group lacks the volume."""
         self._under_way.discard(address)
         if len(self._tries) < 2 * LEARNED_MAX:
             self._line = deque(dict.fromkeys([*[node for node in nodes if node not in self._tries], *self._line]))
@@ -121,8 +121,8 @@ class Pulse:
         self._stalled = 0
 
     def tick(self, received: int, answered: int, *, waiting: bool, patience_s: float = 0.0) -> Doubt:
-        """`received`, `answered`: numbers of frames and answers so far. `waiting`: there are unanswered requests.
-        `patience_s`: added to the wait before other nodes are asked."""
+        """Decide whether to ping, probe or give up. `received`, `answered`: numbers of frames and answers so far. `waiting`:
+        there are unanswered requests. `patience_s`: added to the wait before other nodes are asked."""
         self._silent = self._silent + 1 if received == self._received else 0
         self._stalled = self._stalled + 1 if waiting and answered == self._answered else 0
         self._received, self._answered = received, answered

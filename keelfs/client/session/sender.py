@@ -31,8 +31,8 @@ HEARTBEATS_PER_TTL: Final = 4
 
 
 class RequestSender:
-    """`error`: while it is set, every request fails with it at once. `final_frame`: a serialized ClientFrame, which becomes
-    part of the one that detaches."""
+    """Sends a session's requests. `error`: while it is set, every request fails with it at once. `final_frame`: a serialized
+    ClientFrame, which becomes part of the one that detaches."""
 
     def __init__(self, session: Session, clock: Clock, timeouts: Timeouts) -> None:
         self.error: FsError | None = None
@@ -122,7 +122,7 @@ class RequestSender:
         self.write(frame.SerializeToString())
 
     def write(self, frame: bytes) -> None:
-        """The same for a serialized frame."""
+        """Send a serialized frame, unless there is no stream or the session has detached."""
         # A frame after the detach would make the server end the stream and keep the session.
         if self._stream is not None and not self._detach_sent:
             self._stream.write(frame)
@@ -144,7 +144,7 @@ class RequestSender:
         self._heartbeats.set(self._heartbeat_s)
 
     def answered(self) -> None:
-        """The session has taken responses."""
+        """Stop holding requests back and wake any waiter, after the session has taken responses."""
         self._unanswered_frame = False
         if self._hold_back_timer is not None:
             self._hold_back_timer.cancel()
@@ -155,7 +155,7 @@ class RequestSender:
             self._all_answered.set_result(None)
 
     def all_answered(self) -> asyncio.Future[None]:
-        """Completes when responses have left no request unanswered."""
+        """A future that completes when responses have left no request unanswered."""
         self._all_answered = self._loop.create_future()
         return self._all_answered
 

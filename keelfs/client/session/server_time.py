@@ -23,7 +23,7 @@ class ServerTime:
         self._observed_ns, self._observed_at_ns, self._last_ns = time.time_ns(), monotonic_ns(), 0
 
     def observe(self, now_ns: int) -> None:
-        """A frame has arrived with this time; 0: with none."""
+        """Record the time in a frame that has arrived; 0 means that it had none."""
         if now_ns:
             self._observed_ns, self._observed_at_ns = now_ns, self._monotonic_ns()
 

@@ -152,8 +152,7 @@ class Session:
         return future
 
     def make_conditional(self, conditions: dict[int, int]) -> None:
-        """From now on, a commit of one of these files takes effect only if nobody else has written the file after a log index.
-        That includes unanswered commits."""
+        """Make commits of these files, even unanswered ones, fail if somebody else has written the file after a log index."""
         self._conditions |= conditions
         for one in self._pending.values() if conditions else ():
             if one.seq and self._add_condition(request := _request_of(one)):
@@ -295,7 +294,7 @@ class Session:
             self._released[ino] = None
 
     def force_releases(self) -> None:
-        """Releases have waited long enough: send no more opening requests until they are sent."""
+        """Hold back opening requests until the releases, which have waited long enough, are sent."""
         self._forces_releases = bool(self._released)
 
     # streams
@@ -316,7 +315,7 @@ class Session:
         )
 
     def accepted(self, attached: pb.Attached) -> None:
-        """The leader has accepted an attach."""
+        """Store the session's number and secret from an accepted attach."""
         self.id, self.secret = attached.session, attached.secret
 
     def holds_only(self, listed: Iterable[int]) -> bool:
@@ -324,8 +323,8 @@ class Session:
         return self._held.keys() <= set(listed)
 
     def resume(self, listed: Iterable[int]) -> None:
-        """A new stream has resumed the session: send all unanswered requests again. `listed`: the inodes that the attach listed
-        as held open. Only those of them that were released since then have to be reported as released."""
+        """Send all unanswered requests again on a new stream. `listed`: the inodes that the attach listed as held open. Only
+        those of them that were released since then have to be reported as released."""
         self.is_dormant = False
         self._released = {ino: None for ino in listed if ino not in self._held}
         self._forces_releases = False
@@ -344,15 +343,15 @@ class Session:
             pending.future.set_exception(FsError(error.errno, error.detail))
 
     def expire(self, error: FsError) -> None:
-        """The session has expired: nothing is held, and requests about locks fail. The next attach wakes the session."""
+        """Mark the session as dormant: drop its holds, and fail requests about locks. The next attach wakes it."""
         self.is_dormant = True
         self._held.clear()
         for one in [one for one in self._pending.values() if _request_of(one).WhichOneof("op") in OF_LOCKS]:
             self.give_up(one.id, error)
 
     def end(self, error: FsError, *, go_on: bool = False) -> None:
-        """The session is over: unanswered requests fail, nothing is held, and the next attach begins a new session. `go_on`:
-        move requests to the new one if they do not depend on the old one, and were never applied or may be repeated."""
+        """End the session: fail unanswered requests and drop the holds. The next attach begins a new session. `go_on`: move
+        requests to the new one if they do not depend on the old one, and were never applied or may be repeated."""
         pending, self._pending = self._pending, {}
         self.id = 0
         self.secret = b""

@@ -36,7 +36,7 @@ class Reservation(Protocol):
 
 
 class MetaSliceService:
-    """Errors are FsError. `reservation`: the quota that commits draw on if there are limits."""
+    """The service's calls about slices, which raise FsError. `reservation`: the quota that commits draw on under limits."""
 
     def __init__(self, client: MetaClient, reservation: Reservation | None = None) -> None:
         self._client = client
@@ -47,11 +47,11 @@ class MetaSliceService:
         return await self._client.slice_ids.next(checkable=checkable)
 
     def settled(self, slice_id: int) -> None:
-        """The slice is committed, or never will be. Call this once for each number, when that is certain."""
+        """Record that a slice is committed, or never will be. Call this once for each number, when that is certain."""
         self._client.slice_ids.settled(slice_id)
 
     def write_back_bytes(self, ino: int) -> int:
-        """Data within this many bytes from the start of the file may be committed with `spills`, without an upload first."""
+        """The length of the file's beginning whose data may be committed with `spills`, without an upload first."""
         return self._client.write_back_bytes(ino)
 
     async def drained(self) -> None:

@@ -32,7 +32,7 @@ class Standby:
 
     @property
     def address(self) -> Address | None:
-        """None without a usable connection. After a renewal of the certificate, the node would still see the old one."""
+        """The address of the standby connection, if it is usable. It is not after a renewal of the certificate."""
         held = self._held
         return held.address if held is not None and held.stream.stays and held.tls is self._tls() else None
 

@@ -37,7 +37,7 @@ _TRUNCATIONS: Final = (FATTR_SIZE, FATTR_SIZE | FATTR_MTIME | FATTR_MTIME_NOW)
 
 @dataclass(frozen=True, slots=True)
 class Terms:
-    """The defaults allow everything."""
+    """What a grant allows. The defaults allow everything."""
 
     read_only: bool = False
     append_only: bool = False
@@ -51,7 +51,7 @@ class Terms:
 
     @classmethod
     def parse(cls, grant_json: str) -> Terms:
-        """Raises ClientError."""
+        """Parse a grant's terms from JSON. Raises ClientError."""
         try:
             grant = json.loads(grant_json or "{}")
             users, groups = (tuple(map(int, grant.get(name, ()))) for name in ("users", "groups"))
@@ -98,7 +98,7 @@ class Terms:
         return None
 
     def map_user(self, request: pb.Request, *, change: bool) -> None:
-        """For `squash`: write the grant's user and groups into the request, as the server does for changes."""
+        """Write the grant's user and groups into the request for `squash`, as the server does for changes."""
         kind = request.WhichOneof("op") or ""
         message, uid = getattr(request, kind), self.users[0]
         if uid and hasattr(message, "kill_priv"):

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """In seconds."""
+    """A session's timeouts, in seconds."""
 
     attach_s: float = 10.0  # one attempt at one node
     stagger_s: float = 0.3  # its head start, before the next node is tried in parallel

@@ -81,7 +81,7 @@ class TlsContext:
     context of the last valid ones stays in use."""
 
     def __init__(self, files: ClientTlsFiles) -> None:
-        """Raises ClientError."""
+        """Load the files, and build the first context. Raises ClientError."""
         self.files = files
         self._seen = self._signature()
         self._context, self._contents = _context(files), files.read()

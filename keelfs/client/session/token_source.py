@@ -30,7 +30,7 @@ class TokenSource:
 
     @classmethod
     def of_file(cls, path: Path) -> TokenSource:
-        """A pipe is read only once. Raises ClientError."""
+        """A source that reads its token from a file; from a pipe only once. Raises ClientError."""
         if _JWT_START.match(path.name):
             raise ClientError("give the name of a file with the token, not the token itself", exit_code=ExitCode.USAGE)
         return cls(read_token(path), path.absolute() if os.path.isfile(path) else None)

@@ -15,20 +15,20 @@ from keelfs.protos import meta_pb2 as pb
 
 
 class Visibility:
-    """`read` sends a request to the service."""
+    """Tracks when other mounts show this one's changes. `read` sends a request to the service."""
 
     def __init__(self, read: Callable[[pb.Request], asyncio.Future[pb.Response]]) -> None:
         self._read = read
         self._asked: dict[int, set[asyncio.Future[pb.Response]]] = {}  # by inode
 
     def unacknowledged(self, ino: int, seq: int) -> None:
-        """The change `seq` was answered, but other mounts may still show the old contents."""
+        """Ask to be told when all other mounts show the answered change `seq` of this file."""
         asked = self._read(pb.Request(await_acknowledged=pb.AwaitAcknowledged(seq=seq)))
         self._asked.setdefault(ino, set()).add(asked)
         asked.add_done_callback(partial(self._answered, ino))
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """See MetaApi."""
+        """Wait until all other mounts show the file's answered changes. None: they do (see MetaApi)."""
         asked = self._asked.get(ino)
         return None if asked is None else _all(tuple(asked))
 

@@ -58,7 +58,7 @@ _CACHED: Final = ("lookup", "getattr")
 
 @dataclass(slots=True)
 class MountTotals:
-    """As in MountReport."""
+    """A mount's totals, as in MountReport."""
 
     read_bytes: int = 0
     written_bytes: int = 0
@@ -110,7 +110,7 @@ class RequestSample:
 
 
 class RequestMeter:
-    """`samples`: the recent ones, in the order of their ends. `root`: the mount's top inode. For the event loop only."""
+    """Samples requests, on the event loop only. `samples`: the recent ones, by their ends. `root`: the mount's top inode."""
 
     def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = CHANCE.random) -> None:
         self.totals = MountTotals()
@@ -131,12 +131,12 @@ class RequestMeter:
     # --- for drivers
 
     def begin(self, key: object, call: Call) -> None:
-        """The request has to wait."""
+        """Register a request that has to wait."""
         store = call[0].store
         self._waiting[key] = call, 0.0 if store is None else store.busy_s(call[1])
 
     def end(self, key: object, now_s: float, value: object, code: int) -> None:
-        """The request was answered with `value`, or with the errno `code`. Unknown keys are ignored."""
+        """Finish a waiting request that was answered with `value`, or with the errno `code`. Unknown keys are ignored."""
         found = self._waiting.pop(key, None)
         if found is not None:
             call, busy_s = found
@@ -146,7 +146,7 @@ class RequestMeter:
                 self.record(call, now_s, value, code, _busy_since(lane, busy_s, now_s))
 
     def record(self, call: Call, now_s: float, value: object, code: int, store_s: float = 0.0) -> None:
-        """See the module docstring. The caller has counted the lane down."""
+        """Pass a request to the taps, and keep it if it is slow or its turn has come. The caller has counted the lane down."""
         sample = self._sample(call, now_s, value, code, store_s)
         for tap, from_s in self._taps.items():
             if sample.duration_s >= from_s:

@@ -54,7 +54,7 @@ class Filter(NamedTuple):
     errors: bool = False
 
     def accepts(self, sample: RequestSample) -> bool:
-        """By everything but the path."""
+        """Whether a sample passes all conditions but the path."""
         name, process = sample.lane.name, sample.process
         return (
             sample.duration_s >= self.from_s
@@ -65,12 +65,12 @@ class Filter(NamedTuple):
         )
 
     def covers(self, operation: LoggedOperation) -> bool:
-        """By the path."""
+        """Whether an operation passes the condition on the path."""
         return not self.path or any(f"{path}/".startswith(f"{self.path}/") for path in (operation.path, operation.target))
 
 
 class OperationBatch(NamedTuple):
-    """`missed`: requests that passed unseen before these. `span_ns`: start and end of the time that `recent` covers."""
+    """Logged requests. `missed`: how many passed unseen before these. `span_ns`: the time that `recent` covers."""
 
     operations: Sequence[LoggedOperation] = ()
     missed: int = 0
@@ -78,7 +78,7 @@ class OperationBatch(NamedTuple):
 
 
 class OperationLog:
-    """For one reader. `send` delivers a batch, and may wait for the reader. Its exceptions end the reading."""
+    """The operation log of one reader. `send` delivers a batch, and may wait. Its exceptions end the reading."""
 
     def __init__(self, statistics: Statistics, wanted: Filter, send: Callable[[OperationBatch], Awaitable[None]]) -> None:
         self._meter = statistics.requests
@@ -165,7 +165,7 @@ class OperationLog:
 
 
 def _describe(sample: RequestSample, paths: InodePaths, offset_ns: int, weighted: bool) -> LoggedOperation:
-    """A request that waits, but not for the store or a lock, waits for the metadata service."""
+    """Turn a sample into a log record. Any wait that is not for the store or a lock counts as the metadata service's."""
     lane, duration_s = sample.lane, round(sample.duration_s, 7)
     store_s = min(round(sample.store_s, 7), duration_s)
     return LoggedOperation(

@@ -94,7 +94,7 @@ def _add_set_aside(report: MountReport, set_aside: SetAsideList) -> None:
 
 
 def _text(name: str | Path) -> str:
-    """A protobuf string must be valid UTF-8."""
+    """The end of a name as valid UTF-8, which a protobuf string must be."""
     return os.fsencode(name)[-_TEXT_MAX:].decode(errors="replace")
 
 

@@ -26,7 +26,7 @@ class WarmupBlock(NamedTuple):
 
 
 class Blocks:
-    """`files` may know the maps of small files. It gets the others, so that their opens need not ask again."""
+    """Finds the blocks of files. `files` may know small files' maps, and gets the others so that opens need not ask again."""
 
     def __init__(
         self, service: MetaSliceService, source: BlockSource, settings: DataSettings, files: FileSystem | None = None
@@ -44,7 +44,7 @@ class Blocks:
         return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
 
     async def in_bulk(self, ino: int, offset: int, length: int) -> list[WarmupBlock]:
-        """The same, but on a mount of a snapshot listings bring the maps of small files. Such a map may be outdated."""
+        """The blocks of a range, like `of`. On a mount of a snapshot, listings bring small files' maps, maybe outdated."""
         files = self._files
         if files is not None and not offset and files.cache.meta.attachment.snapshot:
             tick = files.cache.attrs.tick

@@ -28,7 +28,7 @@ _FULL_S: Final = 60.0
 
 
 class Loader(abc.ABC):
-    """`capacity_bytes`: about how much the destination can hold."""
+    """Loads blocks into a cache, which can hold about `capacity_bytes`."""
 
     def __init__(self, settings: DataSettings, clock: Clock) -> None:
         self._clock = clock
@@ -46,7 +46,7 @@ class Loader(abc.ABC):
 
     @abc.abstractmethod
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        """Returns whether the block had to be fetched."""
+        """Load a block, and return whether it had to be fetched."""
 
     async def _is_there(self, block: WarmupBlock, *, is_requested: bool) -> bool:
         """Whether the block is known to need no load."""
@@ -54,7 +54,7 @@ class Loader(abc.ABC):
 
     @property
     def has_capacity(self) -> bool:
-        """False for a while after a block was refused."""
+        """Whether more blocks may be loaded. False for a while after a block was refused."""
         return self._clock.time() >= self._full_until_s
 
     async def start(self, block: WarmupBlock, *, is_requested: bool = False) -> asyncio.Task[bool] | None:
@@ -111,7 +111,7 @@ class DiskLoader(Loader):
 
 
 class GroupLoader(Loader):
-    """`own_bytes`: the size of this member's cache. The others are assumed to have as much."""
+    """Loads blocks into the group. `own_bytes`: the size of this member's cache. The others are assumed to have as much."""
 
     def __init__(self, group: CacheGroup, own_bytes: int, settings: DataSettings, clock: Clock) -> None:
         super().__init__(settings, clock)
@@ -131,7 +131,7 @@ class GroupLoader(Loader):
         return False
 
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        """The owner hears of a request even if it has the block. Otherwise the rest of the same warm-up could evict it."""
+        """Have the owner load a block. Tell it of a request even if it has the block, or the warm-up could evict that."""
         if (was_held := await self.holds(block)) and not is_requested:
             return False
         try:

@@ -55,7 +55,7 @@ class ModelPrefetch:
         self._open: dict[int, _Reading] = {}
 
     def missed(self, ino: int, size: int, offset: int, ref: BlockRef) -> None:
-        """A read at `offset` of an open file with `size` bytes waits for a block that is not cached."""
+        """Count a cache miss at `offset` of an open file with `size` bytes, and prefetch the file after several."""
         reading = self._open.get(ino) or self._open.setdefault(ino, _Reading())
         reading.chunk = offset // CHUNK_BYTES
         if reading.task is None and size <= PINNED_SHARE * self._loader.capacity_bytes:

@@ -31,7 +31,7 @@ class FileChunk(NamedTuple):
 
 
 class Pins:
-    """Those of one volume on one disk. `root`: the inode that is mounted. Thread-safe."""
+    """The pins of one volume on one disk. `root`: the inode that is mounted. Thread-safe."""
 
     def __init__(self, disk: CacheDisk, root: int) -> None:
         self._disk = disk

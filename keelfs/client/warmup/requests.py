@@ -63,7 +63,7 @@ class CachedBytes(NamedTuple):
 
     @classmethod
     def decode(cls, value: bytes) -> CachedBytes:
-        """Later releases may append numbers. Raises ValueError."""
+        """Parse the numbers, and ignore any that a later release appends. Raises ValueError."""
         return cls(*map(int, value.split()[: len(cls._fields)]))
 
 

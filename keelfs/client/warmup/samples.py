@@ -81,7 +81,7 @@ class DirectorySamples:
 
 
 class SamplePrefetch:
-    """`inline_bytes`: files of at most this size never have blocks."""
+    """Prefetches small files near those that miss the cache. Files of at most `inline_bytes` never have blocks."""
 
     def __init__(self, meta: MetaApi, blocks: Blocks, loader: Loader, clock: Clock, inline_bytes: int) -> None:
         self._loader = loader
@@ -100,7 +100,7 @@ class SamplePrefetch:
         self._tasks = BackgroundTasks()
 
     def missed(self, directory: int, ino: int) -> None:
-        """A read of a small file waits for a block that is not cached."""
+        """Count a cache miss of a small file, and prefetch in its directory after several."""
         last = self._last.get(directory)
         if last == ino:
             return
@@ -135,7 +135,7 @@ class SamplePrefetch:
         self._waiting.clear()
 
     async def _load(self, inodes: list[int]) -> None:
-        """A file that is gone, or that the grant does not allow, is skipped."""
+        """Start to load the blocks of these files. Skip a file that is gone, or that the grant does not allow."""
         known = {ino: self._blocks.known(ino) for ino in inodes}
         asking = [self._blocks.of(ino, 0) for ino, blocks in known.items() if blocks is None]
         maps = await asyncio.gather(*asking, asyncio.sleep(0), return_exceptions=True)

@@ -71,7 +71,7 @@ class _Requests:
 async def warming(
     files: FileSystem, data: StoreDataPath, attributes: AttributeOperations, *, wants_cache: bool, learns: bool
 ) -> AsyncIterator[None]:
-    """`attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
+    """Serve warm-ups and prefetch. `attributes` decides who may read a file. `wants_cache`: the cache's size is not 0."""
     (service, source, cache, settings), clock = data.for_warming(), LoopClock()
     blocks, answers = Blocks(service, source, settings, files), _Requests(files, attributes, wants_cache=wants_cache)
     async with contextlib.AsyncExitStack() as stack:

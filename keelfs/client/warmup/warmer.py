@@ -33,7 +33,7 @@ class _Warmer(abc.ABC):
         self._actions: dict[CacheAction, Callable[[list[WarmupBlock]], Awaitable[CachedBytes]]] = {}
 
     async def act(self, action: CacheAction, ino: int, offset: int) -> CachedBytes:
-        """Raises FsError."""
+        """Apply an action to the blocks of one piece of a file. Raises FsError."""
         missed = ""
         while True:
             find = (
@@ -74,7 +74,7 @@ class _Warmer(abc.ABC):
 
 
 class GroupWarmer(_Warmer):
-    """For the caches of the group."""
+    """Warms, checks and evicts blocks in the caches of the group."""
 
     def __init__(self, blocks: Blocks, loader: GroupLoader) -> None:
         super().__init__(blocks, loader)
@@ -91,7 +91,7 @@ class GroupWarmer(_Warmer):
 
 
 class DiskWarmer(_Warmer):
-    """For the mount's own cache. `root`: the inode that is mounted."""
+    """Warms, pins, checks and evicts blocks in the mount's own cache. `root`: the inode that is mounted."""
 
     def __init__(self, blocks: Blocks, loader: DiskLoader, root: int) -> None:
         super().__init__(blocks, loader)
@@ -159,7 +159,7 @@ class DiskWarmer(_Warmer):
         return await self._fetch(blocks)
 
     async def _remove(self, blocks: list[WarmupBlock]) -> None:
-        """From all disks: a block goes to another one while its own is out."""
+        """Remove blocks from all disks: a block goes to another disk while its own is out."""
         for one in blocks:
             release = partial(self._release, one.key, _chunk_of(one))
             if not any(await asyncio.gather(*(self._cache.run_on(disk, release) for disk in self._cache.disks))):

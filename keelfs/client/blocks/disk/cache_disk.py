@@ -48,7 +48,7 @@ def directory_of(directory: Path, identity: str) -> str:
 
 
 class CacheDisk:
-    """The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
+    """One cache directory. The calls block, and are thread-safe. Only `prepare` raises OSError; the others tell `health`.
 
     `identity` separates stores and volumes whose object keys may be equal. It must change when a volume is created anew.
     `owner`: see CacheUsage. `pins`: the directory with the identity's pins."""
@@ -207,7 +207,7 @@ class CacheDisk:
         return self.health.holding(self._locks[hash(key) % _LOCKS])
 
     def _write(self, path: str, parts: Sequence[Buffer], size: int, use: BlockUse, is_direct: bool) -> int:
-        """Returns by how much the directory has grown."""
+        """Write a block's file atomically, and return by how much the directory has grown."""
         temporary = f"{os.path.dirname(path)}/{TEMPORARY}{secrets.token_hex(8)}"
         fd = self._create(temporary)
         try:
@@ -228,7 +228,7 @@ class CacheDisk:
         return files.pages(size) - replaced
 
     def _write_pieces(self, path: str, pieces: Sequence[tuple[int, Buffer]], use: BlockUse, block_id: BlockId) -> bool:
-        """Returns whether the file is the whole object now."""
+        """Write pieces of an object into its sparse file, and return whether the file is the whole object now."""
         fd, size = self._create(path), pieces[0][0] + len(pieces[0][1])
         try:
             if (info := os.fstat(fd)).st_size == size:

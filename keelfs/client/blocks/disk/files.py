@@ -34,7 +34,7 @@ _Listing = Generator[os.DirEntry[str], None, None]
 
 
 def pages(size: int) -> int:
-    """`size` bytes, rounded up to whole pages."""
+    """Round `size` bytes up to whole pages."""
     return size + -size % PAGE_BYTES
 
 
@@ -44,7 +44,7 @@ def cost(path: str, info: os.stat_result) -> int:
 
 
 def cost_at(path: str) -> int:
-    """0 if there is no such file."""
+    """The `cost` of the file at a path; 0 if there is none."""
     try:
         return cost(path, os.lstat(path))
     except (FileNotFoundError, NotADirectoryError):
@@ -52,7 +52,7 @@ def cost_at(path: str) -> int:
 
 
 def unlink(path: str) -> int:
-    """Returns the file's cost, or 0 if somebody else has removed it."""
+    """Remove a file and return its cost, or 0 if somebody else has removed it."""
     try:
         info = os.lstat(path)
         os.unlink(path)

@@ -41,13 +41,13 @@ class DiskHealth:
             del self._calls[thread]
 
     def progress(self) -> None:
-        """A long call says this whenever the disk has answered."""
+        """Restart the timeout of this thread's call. A long call does so whenever the disk has answered."""
         if (thread := threading.get_ident()) in self._calls:
             self._calls[thread] = self.ticks
 
     @contextlib.contextmanager
     def holding(self, lock: threading.Lock) -> Iterator[None]:
-        """Waiting for a lock is no timeout: its holder is watched."""
+        """Hold a lock. Waiting for it does not count towards the timeout, because its holder is watched."""
         while not lock.acquire(timeout=TICK_S):
             self.progress()
         try:

@@ -19,7 +19,7 @@ _SLOTS_MAX: Final = 1 << 24
 
 
 class ReadHistory:
-    """The calls suppress OSError."""
+    """Remembers reads of blocks that are not cached. The calls suppress OSError."""
 
     def __init__(self, path: str, limit_bytes: int) -> None:
         self._path = path

@@ -67,19 +67,19 @@ class Candidate(NamedTuple):
 
 
 def grain_ns(limit_bytes: int) -> int:
-    """Reads of a block within this time count as one. Recording a read costs a write, and a large cache changes slowly."""
+    """The time within which reads of a block count as one. Recording one costs a write, and a large cache changes slowly."""
     return min(max(limit_bytes // (10 << 30), 1), 60) * SECOND_NS
 
 
 def first_use(demand: OfferReason, past: Past, now_ns: int) -> BlockUse:
-    """Of a block that enters the cache."""
+    """The initial record of use for a block that enters the cache."""
     if demand is OfferReason.WRITTEN:
         return BlockUse(now_ns - KEPT_NS[0], 0)
     return BlockUse(now_ns, REUSED if demand is OfferReason.WARMED else bool(past.last_ns) + (demand is OfferReason.READ))
 
 
 def after_read(use: BlockUse, now_ns: int, grain_ns: int) -> BlockUse | None:
-    """None if there is nothing new to record."""
+    """A block's record of use after a read; None if there is nothing new to record."""
     if use.reads and abs(now_ns - use.at_ns) < grain_ns:
         return None
     return BlockUse(now_ns, min(use.reads + 1, REUSED))

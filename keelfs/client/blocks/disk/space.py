@@ -39,7 +39,7 @@ class Shortage(NamedTuple):
 
 
 def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
-    """Measures as the kubelet does. Some file systems report no size, or no inodes. Raises OSError."""
+    """The bytes and inodes missing to `free_share`, measured as the kubelet does; either may be unreported. Raises OSError."""
     info = os.statvfs(directory)
     size = (math.ceil(free_share * info.f_blocks) - info.f_bavail) * info.f_frsize
     inodes = math.ceil(free_share * info.f_files) - info.f_favail
@@ -47,7 +47,7 @@ def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
 
 
 class CacheSpace:
-    """Thread-safe. Calls raise OSError. `is_full`: the disk lacks its free share, and there is nothing left to evict."""
+    """Evicts from a cache directory. Thread-safe; raises OSError. `is_full`: too little is free, and nothing is evictable."""
 
     def __init__(
         self, directory: str, free_share: float, usage: CacheUsage, health: DiskHealth, now_ns: Callable[[], int]
@@ -81,7 +81,7 @@ class CacheSpace:
             self._writing.discard(path)
 
     def ran_out(self, size: int) -> None:
-        """The disk has no room for `size` bytes."""
+        """Mark the disk as too full for `size` bytes, and warn the first time."""
         if not self.is_full:
             _log.warning(
                 f"the block cache keeps nothing new, because less than {self._free_share:.0%} of its disk's bytes or inodes "
@@ -163,7 +163,7 @@ class CacheSpace:
         return ReadHistory(f"{self._directory}/history", self._usage.limit)
 
     def _oldest(self) -> list[Candidate]:
-        """In a small cache, the files that are being written may be the only candidates. Then it waits for them."""
+        """The candidates for eviction. If there are none but files being written, as in a small cache, wait for those."""
         was_writing = bool(self._writing)
         if (oldest := self._sampled()) or not was_writing:
             return oldest

@@ -61,7 +61,7 @@ class _Record:
 
     @classmethod
     def decode(cls, data: bytes) -> _Record:
-        """An empty record if `data` is damaged."""
+        """Decode a usage record; an empty one if `data` is damaged."""
         *numbers, length = _NUMBERS.unpack_from(data.ljust(_NUMBERS.size))
         end = _NUMBERS.size + length
         if data[end : end + 4] != zlib.crc32(data[:end]).to_bytes(4):
@@ -77,8 +77,8 @@ class _Record:
 
 
 class CacheUsage:
-    """Thread-safe. Calls raise OSError. `owner` names the mountpoint, if there is one. The attributes `used` and `limit` are
-    as of the last call."""
+    """A cache directory's size and limit. Thread-safe. Calls raise OSError. `owner` names the mountpoint, if there is one. The
+    attributes `used` and `limit` are as of the last call."""
 
     def __init__(self, directory: str, limit: int, owner: str, health: DiskHealth, now_ns: Callable[[], int]) -> None:
         self.used = 0
@@ -146,7 +146,7 @@ class CacheUsage:
 
     @contextlib.contextmanager
     def _record(self, *, creates: bool = False) -> Iterator[_Record]:
-        """Saves the caller's changes. The file is opened each time, because it may have been removed."""
+        """Lock and yield the usage record, then save it. The file is opened each time, because it may have been removed."""
         with self._health.holding(self._lock), contextlib.ExitStack() as stack:
             fd, is_empty = self._open(creates)
             data, is_locked = b"", False
@@ -182,7 +182,7 @@ class CacheUsage:
         return os.open(path, os.O_RDWR | os.O_CREAT | files.OPEN_FLAGS, 0o600), is_empty
 
     def _flock(self, fd: int) -> bool:
-        """A process may have been stopped while it held the lock. Then the others keep their changes in memory."""
+        """Try to lock the file. If a stopped process holds the lock, the others keep their changes in memory."""
         for _ in range(self._tries):
             try:
                 fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -206,7 +206,7 @@ class CacheUsage:
 
 
 def _save(fd: int, data: bytes) -> bool:
-    """A full disk must not prevent eviction."""
+    """Write the record, and return whether it fitted: a full disk must not prevent eviction."""
     try:
         return os.pwrite(fd, data, 0) == len(data)
     except OSError as error:
