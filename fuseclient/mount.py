@@ -133,12 +133,12 @@ class MountConfig(ClientConfig):
         return str(self.mountpoint)
 
     def under(self, terms: Terms) -> MountConfig:
-        """With the options that a grant implies."""
+        """The configuration with the options that a grant implies."""
         squash = Squash("all", terms.users[0], terms.groups[0]) if terms.squash else self.squash
         return replace(self, squash=squash, options=(*self.options, "ro") if terms.read_only else self.options)
 
     def mount_options(self) -> kernel_mount.MountOptions:
-        """`options` in the form that the kernel mount takes. Raises ClientError."""
+        """Convert `options` to the form that the kernel mount takes. Raises ClientError."""
         unknown = [option for option in self.options if option not in OPTIONS]
         if unknown:
             known = ", ".join(sorted(OPTIONS))
@@ -314,7 +314,7 @@ async def _start_statistics(
 
 
 async def _export_later(exporter: Exporter, meta: MetaClient, statistics: Statistics | None) -> None:
-    """A killed worker may keep its port until its successor serves."""
+    """Serve metrics as soon as the port is free. A killed worker may keep it until its successor serves."""
     while True:
         await asyncio.sleep(1)
         with contextlib.suppress(ClientError):

@@ -424,7 +424,7 @@ class Pyfuse3Driver:
         *,
         acl: bool = False,
     ) -> None:
-        """Mount. `acl`: the kernel enforces POSIX ACLs. Raises MountError (fuseclient/kernel/mount.py)."""
+        """Mount the file system. `acl`: the kernel enforces POSIX ACLs. Raises MountError (fuseclient/kernel/mount.py)."""
         chosen = options or MountOptions()
         self.path = check_mountpoint(mountpoint, chosen)
         self.ready = asyncio.Event()

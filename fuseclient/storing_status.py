@@ -33,7 +33,7 @@ def listing_of(socket: Path) -> Path:
 
 
 class StoringStatus:
-    """For the mounted volume, and for the `attached` ones once the mount can cross junctions."""
+    """Reports what is not stored yet in the mounted volume, and in the `attached` ones once it can cross junctions."""
 
     def __init__(self, top: VolumeClient) -> None:
         self.attached: AttachedVolumes | None = None

@@ -77,8 +77,8 @@ def was_killed(pid: int) -> bool:
 
 
 def _exit_shows(pid: int, parse: Callable[[str], bool]) -> bool:
-    """In many kernels, execve(2) closes files while it holds a lock that readers of /proc/PID/stat wait for. That would be a
-    deadlock, so this reads the file only for a thread without memory. A thread that exits releases its memory first."""
+    """Apply `parse` to /proc/PID/stat, but only for a thread without memory, which an exiting thread releases first. In many
+    kernels, execve(2) closes files while it holds a lock that readers of that file wait for: a deadlock."""
     try:
         if b"\nVmSize:" in Path(f"/proc/{pid}/status").read_bytes():
             return False

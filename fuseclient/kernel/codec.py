@@ -139,7 +139,7 @@ class Read(NamedTuple):
 
 
 class Write(NamedTuple):
-    """`data` is a view of the frame."""
+    """WRITE; `data` is a view of the frame."""
 
     fh: int
     offset: int
@@ -174,7 +174,7 @@ class SetXattr(NamedTuple):
 
 
 class GetXattr(NamedTuple):
-    """`size` 0 requests only the length."""
+    """GETXATTR; `size` 0 requests only the length."""
 
     size: int
     name: bytes
@@ -234,7 +234,7 @@ class Lseek(NamedTuple):
 
 
 class Ioctl(NamedTuple):
-    """`data`: the caller's input. The answer has exactly `out_size` bytes."""
+    """IOCTL; `data` is the caller's input. The answer has exactly `out_size` bytes."""
 
     fh: int
     flags: int

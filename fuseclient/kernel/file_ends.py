@@ -67,7 +67,7 @@ class _Round:
 
 
 class FileEnds:
-    """For the files of one mount, by node id. `drop` returns the notification that drops a file's pages."""
+    """Tracks the old ends of changed files, by node id. `drop` returns the notification that drops a file's pages."""
 
     def __init__(self, pages: PageDrops, drop: Callable[[int], bytes]) -> None:
         self.old_sizes: dict[int, int] = {}  # of changed files: the largest size that the kernel may still have

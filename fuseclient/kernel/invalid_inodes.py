@@ -36,7 +36,7 @@ class InvalidInodes:
         return True
 
     def discard(self, inodes: Iterable[int]) -> None:
-        """The kernel may cache something of these inodes again, or has evicted them."""
+        """Stop treating these inodes as invalid: the kernel may cache something of them again, or has evicted them."""
         for ino in inodes:
             self.inodes.pop(ino, None)
 

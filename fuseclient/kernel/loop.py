@@ -207,7 +207,7 @@ class KernelDriver:
             self._ended.set_exception(failure)
 
     async def _wind_up(self) -> None:
-        """The kernel has closed the connection: let pending operations finish for a while, then cancel them."""
+        """Let pending operations finish for a while after the kernel has closed the connection, then cancel them."""
         futures = {pending.future for pending in (*self._pending.values(), *self._left.values())}
         for pending in self._pending.values():
             if pending.route.on_signal is OnSignal.CANCELS:
@@ -568,7 +568,7 @@ class KernelDriver:
 
 
 def request_name(opcode: Opcode) -> str:
-    """Its name in statistics."""
+    """The request's name in statistics."""
     return _SAME_AS.get(opcode, opcode).name.lower()
 
 

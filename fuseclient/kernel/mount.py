@@ -62,7 +62,7 @@ class MountOptions:
 
     @property
     def fsname_option(self) -> str:
-        """For libfuse and fusermount3, which split their options at commas. The URL of several nodes has commas."""
+        """The fsname option with its commas escaped, because libfuse and fusermount3 split their options at commas."""
         return "fsname=" + self.fsname.replace("\\", "\\\\").replace(",", "\\,")
 
 
@@ -98,7 +98,7 @@ class KernelMount:
 
 
 def read_ahead_kib(pages_limit: Path = PAGES_LIMIT) -> int:
-    """As much as one READ holds, and at least 1 MiB."""
+    """The kernel's read-ahead to set: as much as one READ holds, and at least 1 MiB."""
     try:
         pages = max(int(pages_limit.read_text()), _PAGES_LIMIT_DEFAULT)
     except (OSError, ValueError):
@@ -116,7 +116,7 @@ def mount(mountpoint: str | os.PathLike[str], options: MountOptions | None = Non
 
 
 def mount_over(path: str, options: MountOptions) -> KernelMount:
-    """As root, mount on an absolute path without looking at it. So a dead mount may be there; it stays below the new one."""
+    """Mount as root on an absolute path without looking at it. A dead mount may be there; it stays below the new one."""
     fd = _mount_as_root(path, options)
     at = mounted_at(path)
     return KernelMount(path, fd, at.device if at else None)
@@ -315,7 +315,7 @@ def unmount(mountpoint: str | os.PathLike[str], *, lazy: bool = False, dead: boo
 
 
 def abort(path: str) -> None:
-    """As root, end the connection of a mount, and leave it in place. Its callers get errors."""
+    """End the connection of a mount as root, and leave the mount in place. Its callers get errors."""
     busy = os.open(path, os.O_PATH)
     ctypes.CDLL(None).umount2(os.fsencode(path), _MNT_FORCE)
     os.close(busy)

@@ -60,8 +60,8 @@ class DriverOptions(NamedTuple):
     nodes: type[NodeTable] = NodeTable
 
     def without_opens(self) -> DriverOptions:
-        """For keelfs/client/snapshot_calls.py. Locks and O_TRUNC need OPEN, so the kernel handles them. Listings always bring
-        attributes, which saves a LOOKUP for each file however late it is read."""
+        """The options for keelfs/client/snapshot_calls.py. Locks and O_TRUNC need OPEN, so the kernel handles them. Listings
+        always bring attributes, which saves a LOOKUP for each file however late it is read."""
         needing_opens = int(InitFlag.POSIX_LOCKS | InitFlag.FLOCK_LOCKS | InitFlag.ATOMIC_O_TRUNC)
         return self._replace(wanted=self.wanted & ~needing_opens, adaptive_readdirplus=False, nodes=UncountedNodes)
 

@@ -64,14 +64,14 @@ class NodeTable:
         return gone
 
     def clear(self) -> list[int]:
-        """The mount is gone: drop all references, and return the inodes."""
+        """Drop all references of a mount that is gone, and return the inodes."""
         gone = list(self._counts)
         self._counts.clear()
         return gone
 
 
 class UncountedNodes(NodeTable):
-    """For a mount that keeps nothing for the kernel's inodes. It needs no memory, and assumes that the kernel has them all."""
+    """A node table that counts nothing. It needs no memory, and assumes that the kernel has all inodes."""
 
     __slots__ = ()
     is_exact = False

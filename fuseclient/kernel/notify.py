@@ -53,12 +53,12 @@ log = get_logger(__name__)
 
 
 def inval_inode(nodeid: int, *, data: bool) -> bytes:
-    """Invalidates an inode's attributes, and with `data` all pages. To the kernel, a negative offset means attributes only."""
+    """The message that invalidates an inode's attributes, and with `data` all pages. Offset -1 means attributes only."""
     return inval_range(nodeid, 0 if data else -1, 0)
 
 
 def inval_range(nodeid: int, offset: int, length: int) -> bytes:
-    """Invalidates an inode's attributes, and the pages of a range of bytes. A length of 0 means up to the end."""
+    """The message that invalidates an inode's attributes and a range of its pages. A length of 0 means up to the end."""
     return _message(Notify.INVAL_INODE, p.NOTIFY_INVAL_INODE_OUT.pack(nodeid, offset, length))
 
 
@@ -79,7 +79,7 @@ class NotifyChannel(Protocol):
     """Takes notifications to the kernel. Several threads use it."""
 
     def send(self, message: bytes) -> None:
-        """Raises OSError."""
+        """Write a notification to the kernel. Raises OSError."""
 
     def close(self) -> None: ...
 
@@ -121,7 +121,7 @@ class NameNotifier:
             self.wake.notify()
 
     def settled(self) -> asyncio.Future[None] | None:
-        """Completes when all messages queued so far are written. None: they already are."""
+        """A future that completes when all messages queued so far are written; None if they already are."""
         with self.wake:
             if not self._running or not self.busy:
                 return None
@@ -208,7 +208,7 @@ class KernelNotifier:
             self._forget_attributes(nodeid, and_pages=data or not self._started)  # a drop of pages drops the attributes too
 
     def _needs_invalidation(self, ino: int, *, data: bool) -> bool:
-        """Only a driver that tracks the kernel's names and inodes reports what it sends, and which requests wait."""
+        """Whether an invalidation must be sent. Always true unless the driver tracks the kernel's names and inodes."""
         return self._dentries is None or not self._nodes.is_exact or self.invalid.needs(ino, data=data)
 
     def void_answers(self, ino: int) -> None:
@@ -227,7 +227,7 @@ class KernelNotifier:
             self.pages.put(nodeid, inval_inode(nodeid, data=True))
 
     def forget(self, inodes: Sequence[int]) -> None:
-        """The kernel has evicted these inodes."""
+        """Drop what is remembered about inodes that the kernel has evicted."""
         if self.ends.old_sizes:
             self.ends.forget(inodes)
         if self.old_acls:
@@ -256,7 +256,7 @@ class KernelNotifier:
             self.invalidated.mark(ino)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """See KernelCache. The WRITE keeps its last page locked only if that page is incomplete, so nobody can read it."""
+        """Drop the pages of a write's refused part. The WRITE keeps its last page locked only if nobody can read it."""
         self.changed_here(ino)
         key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
@@ -358,11 +358,11 @@ class KernelNotifier:
             self._forget_attributes(self._nodes.nodeid(ino))
 
     def dropped(self, ino: int) -> asyncio.Future[None] | None:
-        """Completes when the kernel has dropped the inode's pages. None: it already has."""
+        """A future that completes when the kernel has dropped the inode's pages; None if it already has."""
         return self.pages.dropped(self._nodes.nodeid(ino))
 
     def settled(self) -> Awaitable[None] | None:
-        """See KernelCache."""
+        """Wait for all invalidations so far; None if they are done (see KernelCache)."""
         waiting = self.pages.settled() + self._names_settled()
         return _all(waiting) if waiting else None
 
@@ -370,14 +370,14 @@ class KernelNotifier:
         return [written for queue in (self.names, self.former_names) if (written := queue.settled()) is not None]
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
-        """See KernelCache."""
+        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
         names, expired_s = self._names_settled(), self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
         return self._clear(names, expired_s, pages) if names or pages or expired_s > time.monotonic() else None
 
     async def _clear(self, names: list[asyncio.Future[None]], expired_s: float, pages: dict[int, asyncio.Future[None]]) -> None:
-        """A request on a directory holds its lock until it is answered, which may wait for another mount, which waits for this
-        one. So the wait for a blocked name ends after CACHED_S. With the default --entry-cache, it has expired by then."""
+        """Wait for the drops of names and pages. A name's may be blocked by a request that waits for another mount, which waits
+        for this one. So that wait ends after CACHED_S: with the default --entry-cache, the name has expired by then."""
         if names:
             await asyncio.wait(names, timeout=CACHED_S)
         if (left_s := expired_s - time.monotonic()) > 0:

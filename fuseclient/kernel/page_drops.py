@@ -29,7 +29,7 @@ class Order(NamedTuple):
 
 
 class PageDrops:
-    """For each inode, at most one order is queued and one is being written. `write` returns False if the mount is gone."""
+    """Drops pages from threads: per inode, at most one order queued and one being written. `write` is False if unmounted."""
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
         self.busy = False  # something is queued or being written
@@ -90,13 +90,13 @@ class PageDrops:
             time.sleep(_LOOK_AGAIN_S)
 
     def dropped(self, key: Hashable) -> asyncio.Future[None] | None:
-        """Completes when the kernel has dropped the inode's current pages. None: there is nothing to wait for."""
+        """A future that completes when the kernel has dropped the inode's current pages; None if no drop is pending."""
         with self._changed:
             order = self._queued.get(key) or self._writing.get(key)
             return _wait(order) if order is not None and self._running else None
 
     def settled(self) -> list[asyncio.Future[None]]:
-        """The same for all inodes, a future for each."""
+        """A future for each pending drop, of any inode."""
         with self._changed:
             return [_wait(order) for order in (*self._queued.values(), *self._writing.values())] if self._running else []
 

@@ -60,7 +60,7 @@ done: Final[Callable[[int], bytes]] = partial(_HEADER, p.OUT_HEADER_BYTES, 0)
 
 
 def body(unique: int, value: bytes) -> bytes:
-    """Success with these bytes as the body: a link's target, an attribute's value, a packed struct."""
+    """The successful reply with this body: a link's target, an attribute's value, a packed struct."""
     return _HEADER(p.OUT_HEADER_BYTES + len(value), 0, unique) + value
 
 
@@ -206,7 +206,7 @@ class Replies:
         return self._entry_rest
 
     def absent(self, unique: int) -> bytes:
-        """The name does not exist, and the kernel may cache that."""
+        """The reply for a name that does not exist. The kernel may cache it if absence is remembered."""
         if not self._remembers_absence:
             return error(unique, errno.ENOENT)
         return _ENTRY_START(_ENTRY_BYTES, 0, unique, 0) + self._negative_rest

@@ -86,7 +86,7 @@ class RouteContext:
         self._usual = self._replies(operations.entry_ttl_s, operations.attr_ttl_s)
 
     def _replies(self, entry_ttl_s: float, attr_ttl_s: float) -> Replies:
-        """Only a tree that never changes, whose nodes are not counted, lets the kernel cache missing names (dentries.py)."""
+        """The replies with these lifetimes. Missing names are cached only in a tree that never changes (dentries.py)."""
         negative_ttl_s = 0 if self.nodes.is_exact else entry_ttl_s
         made = Replies(entry_ttl_s=entry_ttl_s, attr_ttl_s=attr_ttl_s, negative_ttl_s=negative_ttl_s)
         made.set_id = self.set_id
@@ -119,7 +119,7 @@ class RouteContext:
         return other
 
     def forget(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """The kernel returns references: pairs (inode, number)."""
+        """Subtract the references that the kernel returns as (inode, count) pairs, and forget inodes that have none left."""
         gone = self.nodes.forget(pairs)
         if gone:
             if self.set_id:
@@ -539,7 +539,7 @@ def _attr(port: RouteContext, unique: int, ino: int, r: Any, attr: Attr) -> Repl
 
 
 def _changed(port: RouteContext, unique: int, ino: int, r: codec.SetAttr, attr: Attr) -> Reply:
-    """For replies whose attributes the kernel caches even if told not to."""
+    """Build a reply whose attributes the kernel caches even if told not to."""
     port.set_id.discard(attr.ino)
     return _attr(port, unique, ino, r, attr)
 
@@ -555,7 +555,7 @@ def _inode_flags(port: RouteContext, unique: int, ino: int, r: codec.Ioctl, flag
 
 
 def _sized(port: RouteContext, unique: int, ino: int, r: codec.GetXattr | codec.ListXattr, value: bytes) -> Reply:
-    """A caller whose buffer size is 0 gets the length; one whose buffer is too small gets ERANGE."""
+    """The reply for an attribute or a list of them: its length if the buffer size is 0, ERANGE if that is too small."""
     if r.size == 0:
         return replies.length(unique, len(value))
     if len(value) > r.size:

@@ -13,13 +13,13 @@ from keelfs.fuseclient.kernel import protocol as p
 
 
 class Registrar(Protocol):
-    """Both methods may block."""
+    """Registers backing files with the kernel. Both methods may block."""
 
     def register(self, fd: int) -> int:
         """The number by which an open can name the file. Raises OSError."""
 
     def unregister(self, number: int) -> None:
-        """Handles and mappings that use the file keep it. Never raises."""
+        """Unregister a backing file. Handles and mappings that use it keep it. Never raises."""
 
 
 class KernelRegistrar:

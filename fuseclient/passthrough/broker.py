@@ -59,7 +59,7 @@ class Broker:
     """Serves one mount, in a thread of its own: a hostile descriptor can block any call on it."""
 
     def __init__(self, directory: Path, registrar: Registrar, user: int) -> None:
-        """Only `user` and root may connect. Raises OSError."""
+        """Start to listen. Only `user` and root may connect. Raises OSError."""
         self._registrar = registrar
         self._numbers: set[int] = set()
         self._closed = threading.Event()
@@ -109,7 +109,7 @@ class Broker:
 
 
 def _is_own(fd: int, user: int) -> bool:
-    """The flags prove the permission to read and write. O_DIRECT also rules out the kernel's control files."""
+    """Whether this is the user's own empty file, open to read and write. O_DIRECT rules out the kernel's control files."""
     found = os.fstat(fd)
     is_new = stat.S_ISREG(found.st_mode) and found.st_uid == user and not found.st_size
     is_writable = fcntl.fcntl(fd, fcntl.F_GETFL) & FOR_KERNEL == FOR_KERNEL and not os.statvfs(fd).f_flag & os.ST_RDONLY

@@ -40,7 +40,7 @@ _NOT_PLAIN: Final = os.O_ACCMODE | os.O_TRUNC | os.O_DIRECT  # O_DIRECT would ge
 
 
 class PassthroughCalls(OperationsWrapper):
-    """`inner`: `files`, or a wrapper of it."""
+    """Adds passthrough to the calls of `inner`, which is `files` or a wrapper of it."""
 
     def __init__(self, inner: Operations, files: FileSystem, copies: Copies) -> None:
         super().__init__(inner)
@@ -118,7 +118,7 @@ class PassthroughCalls(OperationsWrapper):
         return self._inner.io.read(ino, fh, offset, size)
 
     async def _read_copy(self, copy: LocalCopy, fh: int, offset: int, size: int) -> Sequence[Buffer]:
-        """Only the copy has what was written through mappings."""
+        """Read from the copy if it has caught up, because only the copy has what was written through mappings."""
         if await copy.caught_up():
             return [await copy.read(offset, size)]
         return await result_of(self._inner.io.read(copy.ino, fh, offset, size))

@@ -48,8 +48,8 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class CopyLimits:
-    """`read_bytes`: the largest file that gets a copy by being read. `free_share` of the disk stays free. `is_plain` says
-    whether the volume's data may be on the disk unencrypted."""
+    """The limits of local copies. `read_bytes`: the largest file that gets a copy by being read. `free_share` of the disk stays
+    free. `is_plain` says whether the volume's data may be on the disk unencrypted."""
 
     total_bytes: int
     read_bytes: int
@@ -118,7 +118,7 @@ class Copies:
             self.drop(copy)
 
     async def close(self) -> bool:
-        """The mount has ended. Returns whether all changes of mappings could be stored."""
+        """Write back and remove all copies at the mount's end. Returns whether all changes of mappings could be stored."""
         stored = [await copy.write_back(lambda: True) for copy in list(self.in_use.values())]
         await self._parts.tasks.close()
         await asyncio.to_thread(self._parts.threads.shutdown)  # before any descriptor is closed
@@ -146,7 +146,7 @@ class Copies:
             self.drop(self.table[ino])
 
     def was_read(self, ino: int, size: int) -> None:
-        """Programs have read all of a file."""
+        """Schedule a copy of a file that programs have read completely, if the limits allow it."""
         if size <= self._limits.read_bytes and ino not in self._waiting and len(self._waiting) < self._count_max:
             self._waiting.add(ino)
             self._parts.start(self._make_later(ino))
@@ -244,7 +244,7 @@ class Copies:
         return True
 
     def drop(self, copy: LocalCopy) -> None:
-        """No handle or mapping may use the copy."""
+        """Remove a copy, which no handle or mapping may be using."""
         if self.table.get(copy.ino) is copy:
             del self.table[copy.ino]
             self.in_use.pop(copy.ino, None)
@@ -308,7 +308,7 @@ class Copies:
         return not self.handles.has_writers(copy.ino) and not copy.local.has_users(writers=True)
 
     def _tend_directory(self) -> None:
-        """Blocks."""
+        """Show that this mount lives, and remove the directories of dead ones. Blocks."""
         with contextlib.suppress(OSError):
             self._directory.renew()
             self._directory.sweep(time.time())

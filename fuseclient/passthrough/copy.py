@@ -70,7 +70,7 @@ class Parts:
     tasks: BackgroundTasks = field(default_factory=partial(BackgroundTasks, awaited=True))
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """The task has a context of its own, so the takeover records do not take its writes for those of a request."""
+        """Start a task in its own context, so the takeover records do not take its writes for those of a request."""
         return self.tasks.add(asyncio.get_running_loop().create_task(work, context=contextvars.Context()))
 
     def in_thread(self, call: Callable[[], T]) -> asyncio.Future[T]:
@@ -78,8 +78,8 @@ class Parts:
 
 
 class LocalCopy:
-    """The file must be open while a round runs. `reserve` says whether the copy of an inode may have a size in bytes.
-    `is_inherited`: an earlier worker made the copy."""
+    """A file's local copy. The file must be open while a round runs. `reserve` says whether the copy of an inode may have a
+    size in bytes. `is_inherited`: an earlier worker made the copy."""
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class LocalCopy:
         self._version = None
 
     def written(self, start: int, end: int) -> None:
-        """A program on this mount has written a range."""
+        """Mark a range that a program on this mount has written as missing from the copy."""
         self.note(digest=CHANGING)
         self._missing.append((start, end, True))
 
@@ -248,14 +248,14 @@ class LocalCopy:
         self._layout = layout
 
     def _lacks(self, ranges: list[Range]) -> None:
-        """The copy differs from the file: in these ranges, and perhaps in its size."""
+        """Mark ranges in which the copy differs from the file, as its size may too. ESTALE if the copy is not in use."""
         if not self.is_in_use:
             raise FsError(errno.ESTALE, "the copy differs from the file")
         self.note(digest=CHANGING)
         self._missing += [(start, end, False) for start, end in ranges]
 
     async def _copy_missing(self) -> bool:
-        """False: the file changed meanwhile. The copy grows in order, so no reader gets zeros for bytes that are to come."""
+        """Copy the missing ranges in order, so no reader gets zeros for bytes to come. False if the file changed meanwhile."""
         layout, local = self._layout, self.local
         assert layout is not None
         if not self._still_has(layout):
@@ -306,7 +306,7 @@ class LocalCopy:
         await asyncio.shield(self._parts.start(self._expose()))
 
     async def _round_within(self) -> None:
-        """A round for the bytes that the copy has room for. No mapping can write to the others."""
+        """Run a round for the bytes that the copy has room for. No mapping can write to the others."""
         with contextlib.suppress(_NoSpace):
             await self._round()
 

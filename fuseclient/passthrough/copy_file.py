@@ -27,7 +27,7 @@ FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
 
 
 def _digest(segment: bytes) -> bytes:
-    """Zeros at the end do not count, so extending the file changes no digest. A CRC would miss pages that hold their own."""
+    """Hash a segment without its trailing zeros, so growth changes nothing. A CRC would miss pages that hold their own."""
     data = segment.rstrip(b"\0")
     return hashlib.sha256(data).digest()[:_DIGEST_BYTES] if data else _OF_ZEROS
 
@@ -91,7 +91,7 @@ class CopyFile:
         return os.pread(self._fd, size, offset)
 
     def write(self, offset: int, data: bytes, *, overrides: bool) -> None:
-        """A segment that was changed through a mapping stays as it is, unless the data `overrides` that."""
+        """Write to the copy. A segment that was changed through a mapping stays as it is, unless the data `overrides` it."""
         with self._writing() as fd:
             if self._digests is None:
                 _write_all(fd, data, offset)
@@ -123,7 +123,7 @@ class CopyFile:
     # writes through mappings
 
     def expose(self) -> None:
-        """Reads the whole file except its holes, which any writer can make terabytes long."""
+        """Record the digest of each segment. This reads the whole file except its holes, which may be terabytes long."""
         self._digests = os.open(self._digests_path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             base = self._segment_with_data(0)
@@ -148,7 +148,7 @@ class CopyFile:
         return [(base, data) for base, data in segments if data and _digest(data) != self._digest_at(base)]
 
     def accept(self, base: int, segment: bytes) -> None:
-        """The volume's file has these bytes now."""
+        """Record a segment's bytes as those that the volume's file has now."""
         self._set_digest(base, _digest(segment))
 
     def end_exposure(self) -> None:
@@ -181,7 +181,7 @@ class CopyFile:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[int]:
-        """The descriptor is temporary, or `has_users` would find it."""
+        """Open the file for one write. The descriptor is temporary, or `has_users` would find it."""
         with self._opened(os.O_WRONLY) as fd:
             self._was_touched = self.is_touched
             try:

@@ -58,6 +58,6 @@ class CopyDirectory:
                     shutil.rmtree(other)
 
     def remove(self) -> None:
-        """Blocks."""
+        """Delete the directory and release its lock. Blocks."""
         shutil.rmtree(self.path, ignore_errors=True)
         self._lock.close()

@@ -30,7 +30,7 @@ class LayoutExtent(NamedTuple):
 
 
 class FileLayout(NamedTuple):
-    """`pieces` are sorted and disjoint. The gaps between them read as zeros."""
+    """Where a file's bytes are stored. `pieces` are sorted and disjoint. The gaps between them read as zeros."""
 
     size: int = 0
     pieces: tuple[LayoutExtent, ...] = ()

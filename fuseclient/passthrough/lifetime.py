@@ -62,7 +62,7 @@ def _registrar(driver: KernelDriver, worker: Worker | None) -> Registrar:
 
 
 def _directory(records: PassthroughNotes, limits: CopyLimits, cache_dir: Path, *, continues: bool) -> CopyDirectory | None:
-    """None: the mount goes without passthrough. A successor continues it whatever its own options are."""
+    """The directory of the copies; None without passthrough. A successor continues it whatever its own options are."""
     path = records.directory()
     if path is None and limits.total_bytes and continues:
         _log.warning("passthrough stays off until you mount again, because the takeover records do not mention it")

@@ -24,7 +24,7 @@ CHANGING: Final = bytes(32)
 
 
 class CopyRecord(NamedTuple):
-    """`backing`: the kernel's number. `digest`: of the layout whose bytes the copy has."""
+    """A copy's takeover note. `backing`: the kernel's number. `digest`: of the layout whose bytes the copy has."""
 
     backing: int
     is_warmed: bool
@@ -33,23 +33,23 @@ class CopyRecord(NamedTuple):
 
 
 class PassthroughNotes:
-    """`notes`: None without takeover."""
+    """What passthrough leaves for the next worker. `notes` is None without takeover."""
 
     def __init__(self, notes: WorkerNotes | None) -> None:
         self._notes = notes
         self._inherited = {} if notes is None else notes.inherited
 
     def directory(self) -> Path | None:
-        """That of earlier workers."""
+        """The directory in which earlier workers kept their copies, if any."""
         found = self._inherited.get(_DIRECTORY)
         return None if found is None else Path(os.fsdecode(found))
 
     def copies(self) -> dict[int, CopyRecord]:
-        """Those of earlier workers, by inode."""
+        """The records of the copies that earlier workers have made, by inode."""
         return {ino: CopyRecord._make(_COPY_VALUE.unpack(value)) for ino, value in self._numbered(_COPY).items()}
 
     def handles(self) -> list[tuple[int, int, int]]:
-        """Those of earlier workers: the handle, its inode, and its backing file or 0."""
+        """The handles of earlier workers, each with its inode, and its backing file or 0."""
         return [(fh, *_HANDLE_VALUE.unpack(value)) for fh, value in self._numbered(_HANDLE).items()]
 
     def set_directory(self, path: Path) -> None:

@@ -28,7 +28,7 @@ _UNKNOWN: Final = pb.Response(errno=errno.EIO, detail="the session ended before 
 
 
 class SavedSession(NamedTuple):
-    """`last_seq`: no change has a higher one."""
+    """A session as the takeover records have it. No change has a higher seq than `last_seq`."""
 
     number: int
     last_seq: int
@@ -39,8 +39,8 @@ class SavedSession(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class RecordedChange:
-    """`response`: the answer under a lease. A commit covers the writes of `file` up to `mark`. A batch stands for its
-    `parts`, and `mark` is the order of the last one."""
+    """An unanswered change. `response`: the answer under a lease. A commit covers the writes of `file` up to `mark`. A batch
+    stands for its `parts`, and `mark` is the order of the last one."""
 
     request: pb.Request
     kind: str
@@ -56,12 +56,12 @@ class RecordedChange:
 
     @property
     def attr(self) -> bytes:
-        """Of the inode after a change under a lease."""
+        """The inode's attributes after a change under a lease."""
         return pb.Response.FromString(self.response).attr
 
 
 class RecordedChanges:
-    """Those of one volume. The names of their outcomes begin with `prefix`."""
+    """The recorded changes of one volume. The names of their outcomes begin with `prefix`."""
 
     def __init__(self, slots: Section, requests: RecordedRequests, writes: RecordedWrites, prefix: str) -> None:
         self.prefix = prefix
@@ -147,18 +147,18 @@ class RecordedChanges:
     # --- one change
 
     def made_here(self, request: pb.Request, response: pb.Response, waits: bool) -> None:
-        """A change was applied under a lease. Unless it `waits` in the journal, `submitted` follows at once."""
+        """Track a change that was applied under a lease. Unless it `waits` in the journal, `submitted` follows at once."""
         change = self.unsent[id(request)] = self._new(request, request.WhichOneof("op") or "", request.id)
         change.response = response.SerializeToString()
         if waits:
             self._record(change)
 
     def join(self, requests: list[pb.Request]) -> None:
-        """The next batch is sent in place of these changes, which have waited."""
+        """Note that the next batch is sent in place of these changes, which have waited."""
         self._joined = requests
 
     def submitted(self, request: pb.Request, unique: int) -> None:
-        """The session has given a change its seq."""
+        """Record a change to which the session has given its seq."""
         kind = request.WhichOneof("op") or ""
         if kind == BATCH:
             change = self._new(request, kind, 0)
@@ -199,7 +199,7 @@ class RecordedChanges:
         self._drop(change)
 
     def _take_apart(self, batch: RecordedChange) -> None:
-        """The parts were recorded before their pack was stored. They must refer to it now, because later commits join it."""
+        """Make a batch's parts unsent again. Their records must now refer to the stored pack, as later commits join it."""
         packed = {file.ino: file.data for file in batch.request.create_files.files if not file.data.data}
         for part in batch.parts:
             self.unsent[id(part.request)] = part
@@ -210,7 +210,7 @@ class RecordedChanges:
                 self._record(part)
 
     def set_aside(self, requests: list[pb.Request]) -> None:
-        """Those of these changes that are not applied never will be."""
+        """Drop those of these changes that are unsent, and note the loss: they will never be applied."""
         for request in requests:
             if (change := self.unsent.pop(id(request), None)) is not None:
                 self.note_loss()
@@ -238,7 +238,7 @@ class RecordedChanges:
             self._requests.keep(change.unique, self.prefix + change.kind, response, is_inherited=change.is_inherited)
 
     def _failed(self, change: RecordedChange) -> None:
-        """The change is lost, or its outcome is unknown."""
+        """Record that a change is lost, or that its outcome is unknown."""
         if change.response:
             self.note_loss()
         self._requests.keep(change.unique, self.prefix + change.kind, _UNKNOWN, again=True, is_inherited=change.is_inherited)

@@ -31,7 +31,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 class Child:
-    """`exit_code`: set when the mount has ended. `error`: why the worker could not serve."""
+    """A worker as its holder sees it. `exit_code`: set when the mount has ended. `error`: why the worker could not serve."""
 
     def __init__(
         self,
@@ -78,7 +78,7 @@ class Child:
         return fd
 
     def is_alive(self) -> bool:
-        """A killed worker may keep its end of the channel until the next one serves (worker_lock.py)."""
+        """Whether the worker runs. A killed one may keep its end of the channel until the next serves (worker_lock.py)."""
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
@@ -128,7 +128,7 @@ def _run(
     serve: Callable[[Worker], int],
     parent: int,
 ) -> NoReturn:
-    """`parent`: the process with which the worker dies, or 0."""
+    """Run a worker in the forked child, and exit. `parent`: the process with which the worker dies, or 0."""
     try:
         for number in _STOPPING:
             signal.signal(number, signal.SIG_DFL)

@@ -37,7 +37,7 @@ _CREATED_S: Final = 10.0
 
 
 class RecordedSession(Session):
-    """Until a change is submitted, its `id` is the number of the kernel's request, or 0.
+    """A session that a successor can resume. Until a change is submitted, its `id` is the number of the kernel's request, or 0.
 
     `is_on_trial`: a new holder may have been given other servers than the mount's. If those do not know the session, no lock
     may be lost. So until the first attach, an expiry is recorded only as WAKING. `was_dormant`: the session has expired, and no
@@ -96,7 +96,7 @@ class RecordedSession(Session):
         super().expire(error)
 
     def make_conditional(self, conditions: dict[int, int]) -> None:
-        """The stricter of two conditions stays: a successor has read newer versions than the writes were based on."""
+        """Record conditions; the stricter of two stays. A successor has read newer versions than the writes were based on."""
         self._set_conditions({ino: min(seen, self._conditions.get(ino, seen)) for ino, seen in conditions.items()})
 
     def _set_conditions(self, conditions: dict[int, int]) -> None:
@@ -162,7 +162,7 @@ class RepeatedChanges:
         self._due: list[tuple[_Answer, pb.Response]] = []
 
     def intercept(self, request: pb.Request) -> _Answer | None:
-        """None: the change is new. It then gets the number of the kernel's request, for RecordedSession."""
+        """The recorded answer to a repeated change. None for a new one, which gets the number of the kernel's request."""
         unique, kind, requests = CURRENT.get(), request.WhichOneof("op"), self._records.requests
         is_own = kind in _ONCE
         request.id = unique if is_own else 0
@@ -226,8 +226,8 @@ class WorkerSession:
             self.session.expire(FsError(errno.EIO, "the session with the metadata service has expired"))
 
     async def attach(self) -> None:
-        """If the records have a session, this waits for the servers however long it takes. Raises ClientError; on trial, also
-        rather than begin another session. It may be called again."""
+        """Begin a session, or resume the recorded one however long the servers take. Raises ClientError; on trial, also rather
+        than begin another session. It may be called again."""
         if self._is_attached:
             return
         if self._saved is None:
@@ -250,12 +250,12 @@ class WorkerSession:
             )
 
     def return_leases(self) -> None:
-        """The worker is about to leave, and other mounts must not wait for it."""
+        """Return all leases, so that other mounts need not wait for a worker that is about to leave."""
         if self._router is not None:
             self._router.held.return_all()
 
     def _restore(self, saved: SavedSession) -> list[int]:
-        """Returns the files that unanswered requests of the kernel have created."""
+        """Restore the saved session and its holds. Returns the files that unanswered requests of the kernel have created."""
         records = self._records
         opening = [records.changes.prefix + kind for kind in _OPENING]
         self.inherited_id, self.inherited = saved.number, self.session.restore(saved)

@@ -34,7 +34,7 @@ _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 @dataclass(frozen=True, slots=True)
 class SavedConnection:
-    """`source`: the volume and directory. `reply`: to INIT, in hex. `path`, `device`: of a mount that a worker has made."""
+    """What INIT has settled. `source`: volume and directory. `reply`: in hex. `path`, `device`: if a worker has mounted."""
 
     source: str
     minor: int
@@ -55,7 +55,7 @@ class SavedConnection:
 
 
 def load_saved(directory: Path) -> SavedConnection | None:
-    """None if the file is missing or malformed. Fields of later releases are ignored."""
+    """Load the saved connection; None if the file is missing or malformed. Fields of later releases are ignored."""
     try:
         found = json.loads((directory / CONNECTION_FILE).read_text())
         return SavedConnection(**{name: found[name] for name in SavedConnection.__slots__})
@@ -64,8 +64,8 @@ def load_saved(directory: Path) -> SavedConnection | None:
 
 
 class FuseConnection:
-    """`saved`: None until INIT is answered. `first`: a request that was read and must be served. `buffer`: shared memory that
-    holds the last request read, for kernels that cannot send requests again."""
+    """A FUSE connection to continue. `saved`: None until INIT is answered. `first`: a request that was read and must be served.
+    `buffer`: shared memory that holds the last request read, for kernels that cannot send requests again."""
 
     def __init__(self, directory: Path, fd: int) -> None:
         """Have the kernel send unanswered requests again. Raises OSError, and ClientError if the mount cannot be continued."""
@@ -101,7 +101,7 @@ class FuseConnection:
         return codec.Header._make(p.IN_HEADER.unpack_from(self.buffer))
 
     def answer_init(self, options: DriverOptions, source: str, path: str, device: str | None) -> SavedConnection:
-        """Raises OSError, and ClientError if the kernel is too old."""
+        """Negotiate with the kernel, save the result, and answer INIT. Raises OSError, or ClientError for an old kernel."""
         header = self._header
         init = codec.decoders(0)[Opcode.INIT](memoryview(self.buffer[: header.length]), header.length)
         try:

@@ -59,21 +59,21 @@ class HolderCommand(Protocol):
     """The command that runs the holder."""
 
     def serve(self, worker: Worker) -> int:
-        """In a worker: serve the mount and return the exit code. Raises ClientError."""
+        """Serve the mount in a worker, and return the exit code. Raises ClientError."""
 
     def ready(self) -> None:
-        """The holder's first worker serves."""
+        """Called when the holder's first worker serves."""
 
     def run_again(self, *, ready_fd: int = -1, fuse_fd: int = -1) -> None:
         """Start the command once more, with the code that is installed now. Raises OSError."""
 
     def replaced_by(self, pid: int) -> None:
-        """The holder is about to exit, and that process continues the mount."""
+        """Called when the holder is about to exit, and that process continues the mount."""
 
 
 @dataclass(frozen=True, slots=True)
 class HolderPlan:
-    """`attach`: another process mounts and unmounts. `fd`: the descriptor from a worker whose holder has died."""
+    """What a holder is to do. `attach`: another process mounts and unmounts. `fd`: from a worker whose holder has died."""
 
     directory: Path
     url: VolumeUrl
@@ -203,7 +203,7 @@ class Holder:
             self._pause(_RESTART.delay_s(failures))
 
     def _note_failure(self, child: Child, deaths: int) -> None:
-        """Raises ClientError if the holder gives up."""
+        """Log a worker's failure, or raise ClientError if the holder gives up."""
         is_needed = self._has_served or self._plan.fd is not None
         if child.error is not None and not is_needed:
             raise child.error
@@ -336,7 +336,7 @@ class Holder:
 
 
 def _require_own(directory: Path) -> None:
-    """Another user could plant links in it, or takeover records with changes to replay. Raises ClientError and OSError."""
+    """Raise ClientError if other users can write to the directory, and so plant links or takeover records. Also OSError."""
     found = directory.stat()
     if found.st_uid != os.geteuid() or found.st_mode & 0o022:
         raise ClientError(

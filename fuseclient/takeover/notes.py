@@ -21,7 +21,7 @@ class WorkerNotes:
         return {name[len(prefix) :]: self.inherited.pop(name) for name in list(self.inherited) if name.startswith(prefix)}
 
     def set(self, name: bytes, value: bytes | None) -> None:
-        """None removes the note. If the worker dies meanwhile, the next one finds the old value or the new one."""
+        """Set a note, or with None remove it. If the worker dies meanwhile, the next finds the old value or the new one."""
         self._replace(name, None if value is None else self._slots.put(kinds.NOTE, self._slots.next_order(), name, value))
 
     def _replace(self, name: bytes, slot: int | None) -> None:

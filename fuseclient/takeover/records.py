@@ -34,7 +34,7 @@ _log = get_logger(__name__)
 
 
 class OpenHandle(NamedTuple):
-    """`unique`: the request that opened it."""
+    """A recorded file handle. `unique` is the request that opened it."""
 
     ino: int
     unique: int
@@ -47,7 +47,7 @@ class VolumeRecords:
     def __init__(
         self, slots: Section, requests: RecordedRequests, space: WriteSpace, prefix: str, found: list[SlotRecord]
     ) -> None:
-        """`prefix`: see RecordedChanges. Raises DamagedRecords."""
+        """Load a volume's records. `prefix`: see RecordedChanges. Raises DamagedRecords."""
         self.slots = slots
         self.requests = requests
         self.writes = RecordedWrites(slots, requests, space)
@@ -196,7 +196,7 @@ class TakeoverRecords:
     """All records of a mount. Create it with `open_records`. `attached`: by name, the volumes that have a session."""
 
     def __init__(self, slots: Slots) -> None:
-        """Raises DamagedRecords."""
+        """Load the records of all volumes. Raises DamagedRecords."""
         self.slots = slots
         self.attached: dict[str, VolumeRecords] = {}
         self.space = WriteSpace(self.attached)
@@ -225,7 +225,7 @@ class TakeoverRecords:
 
     @property
     def handles(self) -> dict[int, OpenHandle]:
-        """Of all volumes."""
+        """The open handles of all volumes."""
         return {fh: handle for one in (self.top, *self.attached.values()) for fh, handle in one.handles.items()}
 
     def add(self, name: str) -> VolumeRecords:

@@ -26,8 +26,8 @@ _log = get_logger(__name__)
 
 
 async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSystem, released: set[tuple[int, int]]) -> None:
-    """The session may end at any `await`. Then the records drop what is lost, so read them anew after each. `released`: the
-    inodes and handles that the kernel closes meanwhile."""
+    """Restore the earlier workers' open files and unstored writes. The session may end at any `await`, and the records then
+    drop what is lost, so read them anew after each. `released`: the inodes and handles that the kernel closes meanwhile."""
     meta = worker.meta
     # The earlier workers' changes come first: the attributes below must include them, and later writes go on top of them.
     await asyncio.gather(*(answer for _, answer in worker.inherited), return_exceptions=True)
@@ -64,7 +64,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
 
 
 async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> None:
-    """The kernel asks for the lock again. If it was granted meanwhile, its owner gets it at once."""
+    """Cancel an inherited wait for a lock. The kernel asks again; if it was granted meanwhile, its owner gets it at once."""
     try:
         await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
     except FsError as error:

@@ -44,7 +44,7 @@ class RecordedRequests:
         self._replace(unique, name, record.slot)
 
     def expect(self, unique: int) -> None:
-        """An earlier worker may have left this request unanswered."""
+        """Expect a request again that an earlier worker may have left unanswered."""
         self._expected.add(unique)
         self.open.setdefault(unique, {})
         self.earlier.setdefault(unique, {})
@@ -54,7 +54,7 @@ class RecordedRequests:
         self.open.setdefault(unique, {})
 
     def came_again(self, unique: int, now_s: float) -> int:
-        """The kernel has sent the request again. Returns its blame for the deaths of workers, if they form a series."""
+        """Note that the kernel has resent a request. Returns its blame for the deaths of workers, if they form a series."""
         self._expected.discard(unique)
         blame, at_s = self.tries.pop(unique, (0, now_s))
         return blame if now_s - at_s < SERIES_S else 0
@@ -91,7 +91,7 @@ class RecordedRequests:
             self.earlier.pop(unique, None)
 
     def all_resent(self) -> None:
-        """The kernel's queue was empty, so earlier workers have answered the requests that did not come again."""
+        """Treat the requests that did not come again as answered by earlier workers, now that the kernel's queue is empty."""
         for unique in self._expected:
             self.answered(unique)
         self._expected.clear()

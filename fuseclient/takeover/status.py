@@ -25,7 +25,7 @@ class HolderState(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HolderStatus:
-    """`takeovers`: how many workers have continued the mount after another one. `holder`: its host name."""
+    """What a holder reports. `takeovers`: how many workers have continued the mount. `holder`: its host name."""
 
     state: HolderState = HolderState.STARTING
     error: str = ""
@@ -35,12 +35,12 @@ class HolderStatus:
 
 
 def write_status(directory: Path, status: HolderStatus) -> None:
-    """Raises OSError."""
+    """Replace the holder's status file. Raises OSError."""
     replace_file(directory / STATUS_FILE, json.dumps(asdict(status)))
 
 
 def read_status(directory: Path) -> HolderStatus | None:
-    """None if the file is missing or malformed. It may be hostile: this follows no link, never blocks, and cuts long texts."""
+    """Read the status; None if it is missing or malformed. It may be hostile: follow no link, never block, cut long texts."""
     try:
         # With an opener, `open` also closes the descriptor when it refuses a directory.
         with open(directory / STATUS_FILE, "rb", opener=lambda path, flags: os.open(path, flags | _WARY)) as file:

@@ -27,7 +27,7 @@ _log = get_logger(__name__)
 
 
 class RecordedTree(TreeLog):
-    """`top`: the mounted volume. `is_proven`: an earlier worker has served with the same settings."""
+    """The recorded volumes of a mount. `top`: the mounted one. `is_proven`: an earlier worker had the same settings."""
 
     def __init__(self, records: TakeoverRecords, top: RecordedVolume, *, is_proven: bool) -> None:
         self.top = top
@@ -43,7 +43,7 @@ class RecordedTree(TreeLog):
         return iter((self.top, *self._attached.values()))
 
     def volume_of(self, ino: int) -> RecordedVolume | None:
-        """None if the inode's volume has no session."""
+        """The recorded volume of an inode; None if that has no session."""
         volumes = self._volumes
         if volumes is None or (home := volumes.homes.of(ino)) is volumes.top:
             return self.top

@@ -17,10 +17,10 @@ _BITMAP: Final = struct.Struct(f"{BITMAP_BYTES}s")
 
 
 class TreeNotes:
-    """`url`, `junctions` and `moves` are those of earlier workers."""
+    """The takeover notes about attached volumes. `url`, `junctions` and `moves` are those of earlier workers."""
 
     def __init__(self, notes: WorkerNotes) -> None:
-        """Raises ValueError and struct.error."""
+        """Parse the inherited notes. Raises ValueError and struct.error."""
         self._notes = notes
         volume, _, subdir = notes.inherited.get(kinds.URL_NOTE, b"").partition(b"/")
         self.url = volume.decode(), subdir
@@ -57,7 +57,7 @@ class TreeNotes:
         self._notes.set(kinds.MOVE_NOTE + ino.to_bytes(_NUMBER_BYTES), None if target is None else target.encode())
 
     def set_homes(self, volume: str, number: int, bitmap: int) -> None:
-        """An empty bitmap removes the note."""
+        """Save one bitmap of a volume's homes. An empty bitmap removes the note."""
         if self.homes.pop((volume, number), 0) != bitmap:
             name = kinds.HOMES_NOTE + number.to_bytes(_NUMBER_BYTES) + volume.encode()
             self._notes.set(name, bitmap.to_bytes(BITMAP_BYTES) if bitmap else None)

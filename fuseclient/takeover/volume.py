@@ -21,8 +21,8 @@ if TYPE_CHECKING:
 
 
 class RecordedVolume(VolumeLog):
-    """`continues`: an earlier worker has begun the session. `ended` is called when the session is over, with whether
-    changes are lost that no file system has learned of."""
+    """A volume with takeover records. `continues`: an earlier worker has begun the session. `ended` is called when the session
+    is over, with whether changes are lost that no file system has learned of."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class RecordedVolume(VolumeLog):
         return bool(self.records.changes.sent or self.records.changes.unsent or self.records.writes.files)
 
     async def connect(self, url: VolumeUrl, name: str, **options: Unpack[ConnectOptions]) -> MetaClient:
-        """Resumes the session of an earlier worker, if there is one."""
+        """Connect to the volume, resuming the session of an earlier worker if there is one."""
         self._session = self._session or WorkerSession(self.records, url, name, **options, is_on_trial=self._is_on_trial)
         await self._session.attach()
         return self._session.meta
@@ -71,7 +71,7 @@ class RecordedVolume(VolumeLog):
         self._recovered = data, files
 
     def release(self, ino: int, fh: int) -> None:
-        """The kernel has closed a file before the recovery has ended."""
+        """Record a file that the kernel has closed before the recovery has ended."""
         self.records.closed(fh)
         self._released.add((ino, fh))
 
@@ -84,7 +84,7 @@ class RecordedVolume(VolumeLog):
             cache.reconnected()
 
     async def close(self) -> None:
-        """An inherited session outlasts a failed attempt to open the volume, because its end would drop the records."""
+        """Close the session, unless it is inherited and still awaits recovery: its end would drop the records."""
         if self.awaits_recovery and self.records.changes.session is not None:
             return
         has_loss = self._recovered is None and self.records.changes.loss_slot is not None

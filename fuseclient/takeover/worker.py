@@ -66,7 +66,7 @@ def exit_after(channel: socket.socket, error: BaseException) -> NoReturn:
 
 
 class Worker:
-    """`continues`: an earlier worker has served the mount. `is_proven`: one with the same settings."""
+    """The process that serves a mount. `continues`: an earlier worker has served it. `is_proven`: with the same settings."""
 
     tree: RecordedTree  # after `connect`
 
@@ -231,7 +231,7 @@ class Worker:
         self._leaving = self._leaving or self._tasks.start(self._left(driver))
 
     async def _left(self, driver: RecordingDriver) -> None:
-        """The records have everything already. But other mounts should not wait for it, and the successor may come late."""
+        """Store what can be stored quickly, return the leases, and exit. The records have everything, but may be read late."""
         await asyncio.wait([self._tasks.start(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return

@@ -32,8 +32,8 @@ _NO_OFFSET: Final = -1  # of a record that only sets the mtime
 
 
 class RecordedWrite(NamedTuple):
-    """`offset`: where this worker has put the data; that of an append differs between workers. `version`: of the file,
-    as the mount knew it."""
+    """A write that is not committed yet. `offset`: where this worker has put the data; that of an append differs between
+    workers. `version`: of the file, as the mount knew it."""
 
     order: int
     slot: int
@@ -92,7 +92,7 @@ class RecordedWrites:
             self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
 
     def encrypt_with(self, data_keys: Iterable[bytes]) -> None:
-        """`data_keys`: of the volume, oldest first; none if it is not encrypted."""
+        """Encrypt recorded writes under the newest of the volume's data keys, given oldest first. Without any, do not."""
         self._data_keys = list(data_keys)
         if self._data_keys:
             key = cipher.new_key()
