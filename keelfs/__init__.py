@@ -22,7 +22,7 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 @atexit.register
 def _finish() -> None:
-    """Registered this early, so that it runs after the exit handlers of the program, which may still write."""
+    """End the API's sessions at exit. Registered early, so it runs after the program's exit handlers, which may write."""
     if (runner := sys.modules.get("keelfs.api.runner")) is not None:
         runner.finish()
 
@@ -30,7 +30,7 @@ def _finish() -> None:
 if not TYPE_CHECKING:  # or mypy would accept any name
 
     def __getattr__(name: str) -> object:
-        """Every command imports this package, and few need the client."""
+        """Import the API at its first use: every command imports this package, and few need the client."""
         if name not in _LAZY:
             raise AttributeError(f"module 'keelfs' has no attribute {name!r}")
         return getattr(importlib.import_module(_LAZY[name]), name)

@@ -145,7 +145,7 @@ class AdminClient:
     # Raft groups. The clients that these methods return are closed with this one.
 
     def groups(self, *, at_leader: bool = False) -> list[admin_pb2.RaftGroup]:
-        """Empty in a cluster with one group. `at_leader`: with their loads, which needs the first group's leader."""
+        """The Raft groups; empty if there is only one. `at_leader`: with their loads, from the first group's leader."""
         request = admin_pb2.ListGroupsRequest(at_leader=at_leader)
         return list(self._call("ListGroups", request, reads=True).groups)
 
@@ -219,14 +219,14 @@ class AdminClient:
     def create_volume(
         self, name: str, settings_json: str, *, uid: int, gid: int, mode: int, group: int = 0
     ) -> admin_pb2.Volume:
-        """`group`: 0 = the least loaded Raft group."""
+        """Create a volume in a Raft group; with `group` 0, in the least loaded one."""
         request = admin_pb2.CreateVolumeRequest(
             name=name, settings_json=settings_json, uid=uid, gid=gid, mode=mode, group=group
         )
         return self._call("CreateVolume", request)  # type: ignore[no-any-return]
 
     def volumes(self) -> list[admin_pb2.Volume]:
-        """Those of all Raft groups. It fails if one of them does not answer."""
+        """The volumes of all Raft groups. Fails if one of them does not answer."""
         reply = self.own_list()
         if not reply.has_groups:
             return list(reply.volumes)
@@ -240,7 +240,7 @@ class AdminClient:
         return self._call("ListVolumes", admin_pb2.ListVolumesRequest(attaching=attaching), reads=True)  # type: ignore[no-any-return]
 
     def own_volumes(self) -> list[admin_pb2.Volume]:
-        """Those of this client's Raft group."""
+        """The volumes of this client's Raft group."""
         return list(self.own_list().volumes)
 
     def volume(self, name: str) -> admin_pb2.Volume:
@@ -253,7 +253,7 @@ class AdminClient:
     def destroy_volume(
         self, name: str, *, force: bool, check_only: bool = False, begin_only: bool = False
     ) -> admin_pb2.DestroyVolumeReply:
-        """`begin_only`: afterwards no mount or backup needs the volume's objects, but its record still names their store."""
+        """Destroy a volume. After `begin_only`, nothing needs its objects, but its record still names their store."""
         request = admin_pb2.DestroyVolumeRequest(name=name, force=force, check_only=check_only, begin_only=begin_only)
         return self._call("DestroyVolume", request, timeout_s=_WHOLE_TREE_S)  # type: ignore[no-any-return]
 
@@ -271,7 +271,7 @@ class AdminClient:
         return self._call("GetBackups", admin_pb2.GetBackupsRequest(), reads=True)  # type: ignore[no-any-return]
 
     def set_backups(self, store: str, key: bytes, *, unless_set: bool = False) -> admin_pb2.BackupSettings:
-        """An empty `store` turns backups off. `unless_set`: only if they were never set up or turned off."""
+        """Set up backups, or with an empty `store` turn them off. `unless_set`: only if neither was ever done."""
         request = admin_pb2.SetBackupsRequest(store=store, secret=key, unless_set=unless_set)
         return self._call("SetBackups", request, timeout_s=2 * _TIMEOUT_S)  # type: ignore[no-any-return]
 
@@ -284,7 +284,7 @@ class AdminClient:
         self._call("RunBackup", admin_pb2.RunBackupRequest(whole_log=whole_log), timeout_s=_LONG_S, reads=True)
 
     def delete_backup(self, backup: admin_pb2.Backup) -> None:
-        """The volume need not exist any more."""
+        """Delete a backup, even if its volume no longer exists."""
         try:
             self._call("DeleteBackup", backup, reads=True)
         except ClientError as error:
@@ -297,7 +297,7 @@ class AdminClient:
         return int(self._call("KeptForBackups", admin_pb2.RunBackupRequest(volume=volume), reads=True).slices_below)
 
     def note_rehearsal(self, archive: str, error: str, warning: str, *, needs_base: bool = False) -> None:
-        """`needs_base`: the latest state in the store is damaged, so the leader writes it again."""
+        """Record a rehearsal's result. `needs_base`: the stored state is damaged, so the leader writes it again."""
         request = admin_pb2.NoteRehearsalRequest(archive=archive, error=error, warning=warning, needs_base=needs_base)
         self._call("NoteRehearsal", request, reads=True)
 
@@ -321,7 +321,7 @@ class AdminClient:
         return self._call("FinishLoad", request, reads=True)  # type: ignore[no-any-return]
 
     def inode_info(self, volume: str, *, path: bytes = b"", ino: int = 0, at_leader: bool = False) -> admin_pb2.InodeInfoReply:
-        """`at_leader`: other nodes do not know who has the inode open or holds it exclusively."""
+        """Describe an inode. Only with `at_leader` does that include who has it open or holds it exclusively."""
         request = admin_pb2.InodeInfoRequest(volume=volume, path=path, ino=ino, at_leader=at_leader)
         return self._call("InodeInfo", request, reads=True)  # type: ignore[no-any-return]
 
@@ -330,7 +330,7 @@ class AdminClient:
     def remove_tree(
         self, volume: str, path: bytes, *, skip_trash: bool, ino: int = 0, as_root: bool = False
     ) -> admin_pb2.RemoveTreeReply:
-        """Runs with the credentials of this process's user, or root's. `ino`: remove only this inode; ESTALE otherwise."""
+        """Remove a tree as this process's user, or as root. `ino`: remove only this inode; ESTALE otherwise."""
         who = (0, 0, []) if as_root else (os.geteuid(), os.getegid(), os.getgroups())
         request = admin_pb2.RemoveTreeRequest(
             volume=volume, path=path, skip_trash=skip_trash, uid=who[0], gid=who[1], groups=who[2], ino=ino
@@ -349,7 +349,7 @@ class AdminClient:
         return list(self._call("Restore", admin_pb2.RestoreRequest(volume=volume, moves=moves)).moved)
 
     def snapshots(self, method: str, volume: str, path: bytes, request: bytes = b"") -> admin_pb2.SnapshotsReply:
-        """`method`: ReadSnapshots, ChangeSnapshots or RestoreSnapshot."""
+        """Call ReadSnapshots, ChangeSnapshots or RestoreSnapshot, as `method` says."""
         asked, reads = admin_pb2.SnapshotsRequest(volume=volume, path=path, request=request), method == "ReadSnapshots"
         return self._call(method, asked, None if reads else _WHOLE_TREE_S, reads=reads)  # type: ignore[no-any-return]
 
@@ -397,7 +397,7 @@ class AdminClient:
         return list(self._call_node("OwnGrants", admin_pb2.OwnGrantsRequest()).grants_json)
 
     def revoke_grant(self, request: admin_pb2.RevokeGrantRequest) -> list[str]:
-        """Returns the revoked grants."""
+        """Revoke grants, and return them as JSON."""
         return list(self._call("RevokeGrant", request).grants_json)
 
     # activity
@@ -425,7 +425,7 @@ class AdminClient:
     # one node
 
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
-        """`brief`: list only the sessions whose certificate expires soon, and count all by CA. Count no inodes."""
+        """One node's status. `brief`: list only sessions whose certificate expires soon, count all by CA, and no inodes."""
         return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
     def checkpoint(self) -> int:
@@ -451,7 +451,7 @@ class AdminClient:
         return int(self._call("Repair", request, timeout_s=_LONG_S).changes)
 
     def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
-        """`volume`: of the Raft group that has it."""
+        """The extent of one node's changelog; with `volume`, in the Raft group that has it."""
         request = changelog_pb2.StatRequest(volume=volume)
         return next(self._referred(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
 
@@ -489,7 +489,7 @@ class AdminClient:
         return self._call("Mirror.Status", changelog_pb2.MirrorStatusRequest(), reads=True)  # type: ignore[no-any-return]
 
     def promote_mirror(self, *, force: bool) -> changelog_pb2.PromoteReply:
-        """The cluster replaces its source."""
+        """Promote this mirror, so that it replaces its source."""
         return self._call("Mirror.Promote", changelog_pb2.PromoteRequest(force=force), timeout_s=_LONG_S)  # type: ignore[no-any-return]
 
     def turn_mirror(self, source: str) -> int:
@@ -557,7 +557,7 @@ class AdminClient:
         return self._call("TransferLeadership", admin_pb2.MemberRequest(name=name, keep=keep))  # type: ignore[no-any-return]
 
     def choose_leader(self, group: int, name: str = "") -> admin_pb2.MembersReply:
-        """An operator's transfer in one Raft group. The new leader does not hand back at once (admin/node/group_rules.py)."""
+        """Transfer a Raft group's leadership. The new leader does not hand back at once (admin/node/group_rules.py)."""
         client = self.of_group(group)  # this one, if the cluster has one group
         reply = client.transfer(name)
         return reply if client is self else client.transfer(keep=True)
@@ -741,7 +741,7 @@ class AdminClient:
         return _NotHere(told, trailers.get("keelfs-leader", "") if again else None)
 
     def _unreachable(self, node: str, details: str) -> ClientError:
-        """The node could not be reached, or did not answer."""
+        """The error for a node that could not be reached, or did not answer."""
         if "Connection refused" in details:
             return self._nobody(node)
         if node in self._served:
@@ -778,7 +778,7 @@ def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *,
 
 @contextmanager
 def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> Iterator[AdminClient]:
-    """The same, closed afterwards."""
+    """Yield the client that `client_for` gives, and close it afterwards."""
     client = client_for(addresses, timeout_s, target=target)
     try:
         yield client
@@ -787,6 +787,6 @@ def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, targ
 
 
 def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManager[AdminClient]:
-    """The same for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument that led
-    to `server`, if that is another."""
+    """An `admin` client for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument
+    that led to `server`, if that is another."""
     return admin(server_admin_addresses(server, admin_at), target=target or server)

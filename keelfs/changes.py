@@ -42,7 +42,7 @@ class Position(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """Raises ClientError."""
+        """Parse a position such as `4711` or `4711.3`. Raises ClientError."""
         found = _POSITION.fullmatch(text)
         if found is None:
             raise ClientError(
@@ -210,5 +210,5 @@ def target_url(target: str) -> VolumeUrl:
 
 
 def client_of(server: str, admin: str, target: str = "") -> AdminClient:
-    """With the TLS settings for the target, or else for the server."""
+    """A client for a server, with the TLS settings for the target, or else for the server."""
     return client_for(server_admin_addresses(server, admin), target=target or server)

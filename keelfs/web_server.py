@@ -43,7 +43,7 @@ class _Connection(H11Protocol):
         self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
 
     def _drop_if_unread(self) -> None:
-        """Closing waits until the client has read everything, which it may never do."""
+        """Abort the connection if it is closing or has unsent data: the client may never read that."""
         self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
         if self.transport.is_closing() or self.transport.get_write_buffer_size():
             self.transport.abort()
@@ -54,7 +54,7 @@ class _Connection(H11Protocol):
 
 
 def on_port(host: str, port: int) -> socket.socket:
-    """Raises ClientError."""
+    """A socket that listens on this address. Raises ClientError."""
     try:
         return socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     except OSError as error:
@@ -80,7 +80,7 @@ def behind_server(path: Path) -> socket.socket:
 def http_config(
     app: ASGIApp, connection: type[asyncio.Protocol], cert: Path | None, key: Path | None, *, stop_s: int
 ) -> uvicorn.Config:
-    """With a certificate, for HTTPS. `stop_s`: how long a stop waits for requests. Raises ClientError."""
+    """Configure uvicorn, for HTTPS if given a certificate. `stop_s`: the wait for requests at a stop. Raises ClientError."""
     config = uvicorn.Config(
         app,
         http=connection,
@@ -104,7 +104,7 @@ def http_config(
 
 
 def configure(app: Starlette, cert: Path | None, key: Path | None) -> uvicorn.Config:
-    """With a certificate, for HTTPS. Raises ClientError."""
+    """Configure uvicorn for an app, for HTTPS if given a certificate. Raises ClientError."""
     config = http_config(app, _Connection, cert, key, stop_s=_STOP_S)
     config.limit_concurrency = CONNECTIONS_MAX
     return config

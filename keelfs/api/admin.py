@@ -70,7 +70,7 @@ def _connect(config: Config) -> AdminClient:
 
 
 def set_quota(config: Config, ino: int, limits: dict[str, int]) -> None:
-    """Blocks. Without any limit, the quota is removed. Raises ClientError or FsError."""
+    """Set a directory's quota, or without any limit remove it. Blocks. Raises ClientError or FsError."""
     with contextlib.closing(_connect(config)) as client:
         from keelfs.protos import admin_pb2
 
@@ -94,7 +94,7 @@ class Watch:
 
     @classmethod
     async def start(cls, config: Config, shown: AnyPath, path: bytes, after: str | None, junction: bytes = b"") -> Self:
-        """`path`: below the volume's root. `junction`: where the volume is attached. Raises ClientError or FsError."""
+        """Watch `path` below the volume's root. `junction`: where the volume is attached. Raises ClientError or FsError."""
         watch = cls(shown, config.url.subdir, junction)
         try:
             await runner().run_delaying_forks(in_daemon_thread(lambda: watch._open(config, path, after)))

@@ -95,11 +95,11 @@ class AsyncFile:
         return self.position
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Returns the new position."""
+        """Set the position, and return the new one."""
         return self._set_position(offset, whence, (await self.stat()).st_size if whence == os.SEEK_END else 0)
 
     def _set_position(self, offset: int, whence: int, size: int) -> int:
-        """`seek` in a file of this size."""
+        """Seek in a file of this size, and return the new position."""
         start = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: size}.get(whence)
         if start is None or start + offset < 0:
             raise OSError(errno.EINVAL, os.strerror(errno.EINVAL), self.name)
@@ -113,26 +113,26 @@ class AsyncFile:
         return data
 
     async def write(self, data: Buffer) -> int:
-        """Returns the number of bytes."""
+        """Write at the current position, and return the number of bytes."""
         with Lent.of_data(data) as content:
             self.position = await self._write_at(content, self.position)
         return content.size
 
     async def pwrite(self, data: Buffer, offset: int) -> int:
-        """As os.pwrite."""
+        """Write at an offset, as os.pwrite does."""
         with Lent.of_data(data) as content:
             await self._write_at(content, offset)
         return content.size
 
     @on_loop
     async def _pieces(self, size: int, offset: int) -> Sequence[buffers.Buffer]:
-        """One request. The result refers to the client's memory, which never changes, so any thread can copy it."""
+        """Read with one request. The result refers to the client's memory, which never changes, so any thread can copy it."""
         with OsErrors(self.name):
             return await (await self._ready(reads=True, offset=offset)).read_once(offset, size)
 
     @on_loop
     async def pread(self, size: int, offset: int) -> bytes:
-        """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        """Read at an offset, as os.pread does. `size` -1: to the end. A long read fetches its blocks in parallel."""
         with OsErrors(self.name):
             handle = await self._ready(reads=True, offset=offset)
             if not 0 <= size < THREAD_BYTES:
@@ -178,7 +178,7 @@ class AsyncFile:
         return await self.pread(-1 if stop is None else max(stop - start, 0), start)
 
     async def read_ranges(self, ranges: Iterable[Range]) -> list[bytes]:
-        """`read_range` for each (start, stop), in parallel."""
+        """Read each (start, stop) as `read_range` does, in parallel."""
         return await self._read_ranges(list(ranges))
 
     @on_loop
@@ -227,7 +227,7 @@ class AsyncFile:
 
     @on_loop
     async def stat(self) -> os.stat_result:
-        """As os.fstat."""
+        """The file's attributes, as from os.fstat."""
         with OsErrors(self.name):
             return stat_of(await (await self._ready()).getattr())
 
@@ -244,7 +244,7 @@ class AsyncFile:
 
     @on_loop
     async def utime(self, times: tuple[float, float] | None = None, *, ns: tuple[int, int] | None = None) -> None:
-        """As os.utime."""
+        """Set the access and modification times, as os.utime does."""
         with OsErrors(self.name):
             handle, paths = await self._ready(), PathResolver(self._client)
             paths.require_writable()
@@ -252,7 +252,7 @@ class AsyncFile:
 
     @on_loop
     async def setxattr(self, attribute: AnyPath, value: bytes, flags: int = 0) -> None:
-        """As os.setxattr."""
+        """Set an extended attribute, as os.setxattr does."""
         with OsErrors(self.name):
             handle, paths = await self._ready(), PathResolver(self._client)
             await xattrs.put(paths, await handle.getattr(), attribute, value, flags)
@@ -336,7 +336,7 @@ class AsyncFile:
 
 
 def _ask_for_huge_pages(fresh: memoryview) -> None:
-    """Otherwise the page faults of fresh memory cost more than reading, verifying and copying the data."""
+    """Ask for huge pages, or the page faults of fresh memory cost more than reading, verifying and copying the data."""
     start = ctypes.addressof(ctypes.c_char.from_buffer(fresh))
     skipped = -start % mmap.PAGESIZE
     _LIBC.madvise(ctypes.c_void_p(start + skipped), ctypes.c_size_t(len(fresh) - skipped), mmap.MADV_HUGEPAGE)

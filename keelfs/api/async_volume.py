@@ -111,7 +111,7 @@ class AsyncVolume:
         await self.close()
 
     def __reduce__(self) -> tuple[Callable[[], Self], tuple[()]]:
-        """Only the URL and the options: another process reads the credentials itself."""
+        """Pickle only the URL and the options: another process reads the credentials itself."""
         return partial(type(self), self.url, **self._options), ()
 
     def __repr__(self) -> str:
@@ -189,8 +189,8 @@ class AsyncVolume:
     @overload
     async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
     async def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
-        """`read_bytes` for each (path, start, stop), in parallel; each file is opened once. With `return_exceptions`, an
-        OSError takes the place of a result."""
+        """Read each (path, start, stop) as `read_bytes` does, in parallel; each file is opened once. With `return_exceptions`,
+        an OSError takes the place of a result."""
         return await self._read_ranges(list(ranges), return_exceptions)
 
     @on_loop
@@ -226,24 +226,24 @@ class AsyncVolume:
 
     @on_loop
     async def stat(self, path: AnyPath, *, follow_symlinks: bool = True) -> os.stat_result:
-        """As os.stat. `st_dev` is 0."""
+        """The attributes at a path, as from os.stat. `st_dev` is 0."""
         with OsErrors(path):
             return stat_of(await (await self._paths()).find(path, follow=follow_symlinks))
 
     async def lstat(self, path: AnyPath) -> os.stat_result:
-        """As os.lstat."""
+        """The attributes at a path without following a symbolic link, as from os.lstat."""
         return await self.stat(path, follow_symlinks=False)
 
     async def exists(self, path: AnyPath) -> bool:
-        """As Path.exists: an error that leaves the answer open, such as PermissionError, is raised."""
+        """Whether the path exists. An error that leaves the answer open, such as PermissionError, is raised."""
         return bool(await self._mode(path))
 
     async def isdir(self, path: AnyPath) -> bool:
-        """As Path.is_dir."""
+        """Whether the path leads to a directory, as with Path.is_dir."""
         return stat.S_ISDIR(await self._mode(path))
 
     async def isfile(self, path: AnyPath) -> bool:
-        """As Path.is_file."""
+        """Whether the path leads to a regular file, as with Path.is_file."""
         return stat.S_ISREG(await self._mode(path))
 
     @on_loop
@@ -254,7 +254,7 @@ class AsyncVolume:
 
     @on_loop
     async def statvfs(self, path: AnyPath = "/") -> os.statvfs_result:
-        """As os.statvfs: space and inodes under the tightest limit that applies."""
+        """The space and inodes under the tightest limit that applies, as from os.statvfs."""
         with OsErrors(path):
             paths = await self._paths()
             size, blocks, free, files, files_free, name_max = await paths.at(
@@ -264,11 +264,11 @@ class AsyncVolume:
             return os.statvfs_result((size, size, blocks, free, free, files, files_free, files_free, flags, name_max))
 
     async def chmod(self, path: AnyPath, mode: int) -> None:
-        """As os.chmod."""
+        """Change the permission bits, as os.chmod does."""
         await self._change(path, NO_CHANGES._replace(valid=FATTR_MODE, mode=mode & 0o7777), True)
 
     async def chown(self, path: AnyPath, uid: int, gid: int, *, follow_symlinks: bool = True) -> None:
-        """As os.chown: -1 leaves the user or group as it is."""
+        """Change the owner and group, as os.chown does: -1 leaves one as it is."""
         if not (-1 <= uid < _NO_ID and -1 <= gid < _NO_ID):
             raise OverflowError(f"a user or group ID must be -1, or from 0 to {_NO_ID - 1}")
         valid = (FATTR_UID if uid != -1 else 0) | (FATTR_GID if gid != -1 else 0)
@@ -282,11 +282,11 @@ class AsyncVolume:
         ns: tuple[int, int] | None = None,
         follow_symlinks: bool = True,
     ) -> None:
-        """As os.utime."""
+        """Set the access and modification times, as os.utime does."""
         await self._change(path, new_times(times, ns), follow_symlinks)
 
     async def truncate(self, path: AnyPath, length: int) -> None:
-        """As os.truncate."""
+        """Set a file's size, as os.truncate does."""
         with OsErrors(path):
             await self._change(path, NO_CHANGES._replace(valid=FATTR_SIZE, size=require_size(length)), True)
 
@@ -350,19 +350,19 @@ class AsyncVolume:
 
     @on_loop
     async def mkdir(self, path: AnyPath, mode: int = 0o777) -> None:
-        """As os.mkdir."""
+        """Create a directory, as os.mkdir does."""
         with OsErrors(path):
             await names.mkdir(await self._paths(), path, mode)
 
     @on_loop
     async def makedirs(self, path: AnyPath, mode: int = 0o777, exist_ok: bool = False) -> None:
-        """As os.makedirs."""
+        """Create a directory and its missing parents, as os.makedirs does."""
         with OsErrors(path):
             await names.makedirs(await self._paths(), encoded(path), mode, exist_ok=exist_ok)
 
     @on_loop
     async def rmdir(self, path: AnyPath) -> None:
-        """As os.rmdir."""
+        """Remove an empty directory, as os.rmdir does."""
         with OsErrors(path):
             paths = await self._paths()
             place = await paths.place(path)
@@ -379,23 +379,23 @@ class AsyncVolume:
 
     @on_loop
     async def remove(self, path: AnyPath) -> None:
-        """As os.remove."""
+        """Remove a file, as os.remove does."""
         with OsErrors(path):
             await names.unlink(await self._paths(), path)
 
     @on_loop
     async def rename(self, src: AnyPath, dst: AnyPath, *, replace: bool = True) -> None:
-        """As os.rename. Without `replace`, an existing `dst` is FileExistsError. Both forms are atomic."""
+        """Rename atomically, as os.rename does. Without `replace`, an existing `dst` is FileExistsError."""
         with OsErrors(src, dst):
             await names.rename(await self._paths(), src, dst, replace=replace)
 
     async def replace(self, src: AnyPath, dst: AnyPath) -> None:
-        """As os.replace."""
+        """Rename atomically, replacing any `dst`, as os.replace does."""
         await self.rename(src, dst)
 
     @on_loop
     async def link(self, src: AnyPath, dst: AnyPath) -> None:
-        """As link(2): a symbolic link in `src` is not followed."""
+        """Create a hard link. As in link(2), a symbolic link in `src` is not followed."""
 
         async def link(attr: Attr) -> None:
             place = await paths.free(dst)
@@ -408,7 +408,7 @@ class AsyncVolume:
 
     @on_loop
     async def symlink(self, target: AnyPath, path: AnyPath) -> None:
-        """As os.symlink. This API follows only relative links that stay below its directory."""
+        """Create a symbolic link. This API follows only relative links that stay below its directory."""
         with OsErrors(target, path):
             paths, raw = await self._paths(), encoded(target)
             place = await paths.free(path)
@@ -416,7 +416,7 @@ class AsyncVolume:
 
     @on_loop
     async def readlink(self, path: AnyPath) -> str:
-        """As os.readlink."""
+        """The target of a symbolic link, as from os.readlink."""
 
         async def read(attr: Attr) -> bytes:
             if not stat.S_ISLNK(mode_of(attr)):
@@ -519,7 +519,7 @@ class AsyncVolume:
 
     @on_loop
     async def getxattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> bytes:
-        """As os.getxattr."""
+        """The value of an extended attribute, as from os.getxattr."""
         with OsErrors(path):
             paths = await self._paths()
             return await paths.at(path, lambda attr: xattrs.get(paths, attr, attribute), follow=follow_symlinks)
@@ -528,14 +528,14 @@ class AsyncVolume:
     async def setxattr(
         self, path: AnyPath, attribute: AnyPath, value: bytes, flags: int = 0, *, follow_symlinks: bool = True
     ) -> None:
-        """As os.setxattr."""
+        """Set an extended attribute, as os.setxattr does."""
         with OsErrors(path):
             paths = await self._paths()
             await paths.at(path, lambda attr: xattrs.put(paths, attr, attribute, value, flags), follow=follow_symlinks)
 
     @on_loop
     async def listxattr(self, path: AnyPath, *, follow_symlinks: bool = True) -> list[str]:
-        """As os.listxattr."""
+        """The names of the extended attributes, as from os.listxattr."""
         with OsErrors(path):
             paths = await self._paths()
             found = await paths.at(
@@ -545,7 +545,7 @@ class AsyncVolume:
 
     @on_loop
     async def removexattr(self, path: AnyPath, attribute: AnyPath, *, follow_symlinks: bool = True) -> None:
-        """As os.removexattr."""
+        """Remove an extended attribute, as os.removexattr does."""
         with OsErrors(path):
             paths = await self._paths()
             await paths.at(path, lambda attr: xattrs.remove(paths, attr, attribute), follow=follow_symlinks)

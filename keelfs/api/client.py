@@ -74,7 +74,7 @@ class Client:
 
     @classmethod
     async def start(cls, config: Config, refusal: str = "") -> Client:
-        """`refusal`: why it crosses no junction. Raises ClientError or FsError."""
+        """Attach and start a client. `refusal`: why it crosses no junction. Raises ClientError or FsError."""
         async with contextlib.AsyncExitStack() as stack:
             meta = await following(config.url, partial(_attach, config))
             keep_session(meta, config.access, stack)
@@ -198,7 +198,7 @@ class _Started:
 
 
 class SharedClient:
-    """Shared by a volume and its files. The client ends when all of them are gone. Coroutines run on the runner's loop."""
+    """The client of a volume and its files. It ends when all of them are gone. Coroutines run on the runner's loop."""
 
     _started: _Started | None = None
 

@@ -26,7 +26,7 @@ _PAGE_MAX: Final = 512
 
 
 def stat_of(attr: Attr) -> os.stat_result:
-    """`st_dev` is 0."""
+    """Convert attributes to an os.stat_result. `st_dev` is 0."""
     f, (atime_ns, mtime_ns, ctime_ns) = attr.fields, times_of(attr)
     rest = {
         "st_atime": f.atime_s + f.atime_nsec * 1e-9,
@@ -81,7 +81,7 @@ class DirEntry:
         return stat.S_ISLNK(self._item.type << 12)
 
     def stat(self) -> os.stat_result:
-        """Raises PermissionError if the directory may be read but not searched."""
+        """The entry's attributes. Raises PermissionError if the directory may be read but not searched."""
         if self._item.attr is None:
             raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), self.path)
         return stat_of(self._item.attr)
@@ -137,7 +137,7 @@ async def listing(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> 
 
 
 async def batches(paths: PathResolver, ino: int, *, plus: bool) -> AsyncGenerator[list[DirItem], None]:
-    """The same in parts, without the checks. `plus`: with attributes. A caller that may stop early must close it."""
+    """Yield a directory's entries in batches, unchecked. `plus`: with attributes. A caller that stops early must close it."""
     files, cookie = paths.files, 0
     fh = (await result_of(files.listings.opendir(ino, paths.caller))).fh
     try:
@@ -150,7 +150,7 @@ async def batches(paths: PathResolver, ino: int, *, plus: bool) -> AsyncGenerato
 
 
 async def listing_with_attributes(paths: PathResolver, directory: Attr, prefix: bytes = b"") -> list[DirItem]:
-    """Either all entries have attributes, or the caller may see none."""
+    """List a directory with the attributes of all entries, or of none if the caller may not search it."""
     items = await listing(paths, directory, prefix)
     try:
         await paths.require(directory, os.X_OK)

@@ -39,7 +39,7 @@ class OsErrors:
 
 
 def translated(error: FsError | ClientError, path: AnyPath, path2: AnyPath | None = None) -> OSError | ValueError:
-    """The reason that a server or the client has given becomes a note, or the text if the errno says little."""
+    """Convert an error for Python callers. Its reason becomes a note, or the text if the errno says little."""
     names = os.fspath(path), None, None if path2 is None else os.fspath(path2)
     if isinstance(error, FsError):
         made = OSError(error.errno, os.strerror(error.errno), *names)

@@ -39,18 +39,18 @@ class FileHandle:
         await self.files.attributes.setattr(self.ino, changes, self.fh, caller)
 
     def read_once(self, offset: int, size: int) -> Awaitable[Sequence[Buffer]]:
-        """One request. The buffers hold fewer than `size` bytes only at the end of the file."""
+        """Read with one request. The buffers hold fewer than `size` bytes only at the end of the file."""
         return result_of(self.files.io.read(self.ino, self.fh, offset, size))
 
     async def read(self, offset: int, size: int) -> bytes:
-        """`size` bytes, fewer only at the end of the file."""
+        """Read `size` bytes, fewer only at the end of the file."""
         end, pieces = offset + size, list[Buffer]()
         for at in range(offset, end, PIECE_BYTES):
             pieces += await self.read_once(at, min(PIECE_BYTES, end - at))
         return as_bytes(pieces) if size < PIECE_BYTES else await asyncio.to_thread(as_bytes, pieces)
 
     def write_once(self, offset: int, data: memoryview, *, kill_privileges: bool = False) -> Awaitable[int]:
-        """One request, which copies `data` at once. Gives the number of bytes written; it falls short just below a quota."""
+        """Write with one request, which copies `data` at once. Returns the bytes written: fewer just below a quota."""
         return result_of(self.files.io.write(self.ino, self.fh, offset, data, kill_privileges))
 
     async def write(self, offset: int, data: Buffer) -> None:

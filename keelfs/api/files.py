@@ -44,7 +44,7 @@ class RawFile(io.RawIOBase):
     # The caller's thread copies what a short read returns. For a long one, several threads are faster.
 
     def pread(self, size: int, offset: int) -> bytes:
-        """As os.pread. `size` -1: to the end. A long read fetches its blocks in parallel."""
+        """Read at an offset, as os.pread does. `size` -1: to the end. A long read fetches its blocks in parallel."""
         return buffers.as_bytes(self._pieces(size, offset)) if 0 <= size <= PART_BYTES else self._pread(size, offset)
 
     def preadinto(self, buffer: Buffer, offset: int) -> int:
@@ -60,7 +60,7 @@ class RawFile(io.RawIOBase):
         return runner().call(partial(self._inner.read_ranges, list(ranges)))
 
     def pwrite(self, data: Buffer, offset: int) -> int:
-        """As os.pwrite."""
+        """Write at an offset, as os.pwrite does."""
         with Lent.of_data(data) as content:
             self._write_at(content, offset)
         return content.size

@@ -26,7 +26,7 @@ class Lent:
     only after the copies under way, and none begins later."""
 
     def __init__(self, buffer: Buffer) -> None:
-        """Raises TypeError unless the buffer is contiguous."""
+        """Borrow a buffer. Raises TypeError unless it is contiguous."""
         with memoryview(buffer) as given:
             self._view = given.cast("B")
         self.size = len(self._view)
@@ -36,7 +36,7 @@ class Lent:
 
     @classmethod
     def of_data(cls, data: Buffer) -> Self:
-        """For data that is only read. It may have any layout."""
+        """Borrow data that is only read, or copy it if it is not contiguous."""
         with memoryview(data) as given:
             return cls(given if given.c_contiguous and given.nbytes else given.tobytes())
 

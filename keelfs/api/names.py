@@ -28,7 +28,7 @@ _REMOVALS: Final = 256  # at a time
 
 
 async def open_file(paths: PathResolver, path: AnyPath, flags: int, mode: int) -> tuple[int, int]:
-    """open(2). Returns the inode and the handle. O_DIRECT tells the file system that there is no page cache."""
+    """Open as open(2) does, and return the inode and the handle. O_DIRECT tells the file system there is no page cache."""
     flags |= os.O_DIRECT | (OPEN_KILL_PRIV if paths.caller.uid else 0)
     creates, tries = bool(flags & os.O_CREAT), 0
     while True:
@@ -70,7 +70,7 @@ async def _open_existing(paths: PathResolver, place: ResolvedPath, flags: int) -
 
 
 async def open_unnamed(paths: PathResolver, directory: AnyPath, flags: int, mode: int) -> tuple[int, int]:
-    """The same with O_TMPFILE."""
+    """Create a file without a name (O_TMPFILE), and return the inode and the handle."""
     parent = await paths.find(directory)
     paths.require_writable()
     attr, opened = await paths.files.io.tmpfile(parent.ino, mode & 0o7777, umask(), flags | os.O_DIRECT, paths.caller)
@@ -83,7 +83,7 @@ async def mkdir(paths: PathResolver, path: AnyPath, mode: int) -> None:
 
 
 async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: bool) -> None:
-    """As os.makedirs: only the last directory gets `mode`."""
+    """Create a directory and its missing parents. As in os.makedirs, only the last one gets `mode`."""
     missing = [path]
     while (above := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, above) is None:
         missing.append(above)
@@ -102,7 +102,7 @@ async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: boo
 
 
 async def found(paths: PathResolver, path: AnyPath) -> Attr | None:
-    """None if a path leads to nothing. Unlike os.path.exists, it raises errors that leave the answer open, such as EACCES."""
+    """The attributes at a path, or None. Unlike os.path.exists, raises errors that leave the answer open, such as EACCES."""
     try:
         return await paths.find(path)
     except FsError as error:
@@ -155,7 +155,7 @@ async def publish(paths: PathResolver, ino: int, path: AnyPath, *, replace: bool
 
 
 async def remove_tree(paths: PathResolver, path: AnyPath) -> None:
-    """By inode, so that a symbolic link that appears meanwhile cannot redirect it. Raises OSError for a path below."""
+    """Remove a tree by inode, so that a new symbolic link cannot redirect the removal. Raises OSError for a path below."""
     top, files = await paths.place(path), paths.files
     if top.name in DOTS:
         raise FsError(errno.EINVAL, "the root, `.` and `..` cannot be removed")

@@ -61,7 +61,7 @@ class Config(ClientConfig):
 
 
 def config_of(url: str, options: Options) -> Config:
-    """Reads the settings and credentials. Raises TypeError for an unknown option, and ValueError for a wrong value."""
+    """Build a client's configuration. Raises TypeError for an unknown option, and ValueError for a wrong value."""
     if unknown := options.keys() - Options.__annotations__.keys():
         raise TypeError(f"there is no option {min(unknown)!r}; the options are {', '.join(Options.__annotations__)}")
     options = cast("Options", {name: value for name, value in options.items() if value is not None})
@@ -109,13 +109,13 @@ def _text(value: object) -> str:
 
 
 def _is_writable(directory: Path) -> bool:
-    """A container's user often has no home. Then there is no cache, unless the user has named a directory."""
+    """Whether the directory, or its nearest existing ancestor, is writable. A container's user often has no home."""
     nearest = next(one for one in (directory, *directory.parents) if os.path.exists(one))
     return os.access(nearest, os.W_OK | os.X_OK, effective_ids=True)
 
 
 def _group(options: Options, cache_bytes: int) -> GroupSettings | None:
-    """Processes come and go too often to own blocks."""
+    """The cache group's settings, if any, with a weight of 0: processes come and go too often to own blocks."""
     name, is_encrypted = options.get("cache_group", ""), options.get("group_encryption", True)
     return GroupSettings.given(name, 0, "", _GROUP_TIMEOUT_S, cache_bytes, is_encrypted=is_encrypted) if name else None
 

@@ -70,7 +70,7 @@ def encoded(path: AnyPath) -> bytes:
 
 
 class PathResolver:
-    """For one call. Methods raise FsError."""
+    """Resolves paths and checks permissions for one call. Methods raise FsError."""
 
     __slots__ = ("caller", "client", "files")
 
@@ -80,7 +80,7 @@ class PathResolver:
         self.caller = caller or client.caller()
 
     async def place(self, path: AnyPath, *, follow: bool = False, creates: bool = False) -> ResolvedPath:
-        """`follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
+        """Resolve a path. `follow`: also a symbolic link in the last name. `creates`: for an open that may create a file."""
         files, raw = self.files, encoded(path)
         above, way = [await result_of(files.attributes.getattr(files.root, None))], list[bytes]()
         names, slash, links = _reversed_names(raw), raw.endswith(b"/"), 0
@@ -153,7 +153,7 @@ class PathResolver:
         return top, names[skipped:]
 
     def again(self) -> PathResolver:
-        """For a second try: its lookups ask the server, which keeps what they find for some seconds."""
+        """A resolver for a second try: its lookups ask the server, which keeps what they find for some seconds."""
         self.files.looks_again(_SECOND_LOOK)
         return PathResolver(self.client, self.caller._replace(pid=_SECOND_LOOK))
 
@@ -172,7 +172,7 @@ class PathResolver:
             raise FsError(errno.EROFS)
 
     async def require(self, attr: Attr, mask: int) -> None:
-        """EACCES unless mode and ACL give the caller all of `mask`."""
+        """Raise EACCES unless mode and ACL give the caller all of `mask`."""
         caller, fields = self.caller, attr.fields
         if caller.uid == 0:
             return
@@ -193,7 +193,7 @@ class PathResolver:
             raise FsError(errno.EACCES)
 
     def require_trusted(self, parent: Attr, attr: Attr, kind: str) -> None:
-        """protected_symlinks and protected_regular of proc_sys_fs(5): in a directory like /tmp, distrust others' names."""
+        """Refuse others' names in a directory like /tmp, as protected_symlinks and protected_regular in proc_sys_fs(5) do."""
         mode = mode_of(parent)
         if mode & stat.S_ISVTX and attr.fields.uid not in (self.caller.uid, parent.fields.uid):
             level = _protection(kind)
@@ -201,7 +201,7 @@ class PathResolver:
                 raise FsError(errno.EACCES)
 
     async def require_linkable(self, attr: Attr) -> None:
-        """protected_hardlinks of proc_sys_fs(5)."""
+        """Raise EPERM if protected_hardlinks of proc_sys_fs(5) forbids a link to this file."""
         mode, set_gid = mode_of(attr), stat.S_ISGID | stat.S_IXGRP
         if self.caller.uid in (0, attr.fields.uid) or not _protection("hardlinks"):
             return
@@ -214,7 +214,7 @@ class PathResolver:
 
 
 def is_gone(error: FsError) -> bool:
-    """For the error of a request about an inode."""
+    """Whether the error of a request about an inode means that the inode no longer exists."""
     return error.errno in (errno.ENOENT, errno.ESTALE)
 
 
@@ -232,7 +232,7 @@ def _protection(kind: str) -> int:
 
 
 def umask() -> int:
-    """os.umask can only read it by changing it, which would affect other threads."""
+    """Read the umask, from /proc if possible: os.umask has to change it, which would affect other threads."""
     try:
         with open("/proc/self/status", "rb", buffering=0) as file:
             return int(file.read(4096).partition(b"\nUmask:")[2].split()[0], 8)

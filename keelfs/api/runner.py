@@ -63,7 +63,7 @@ def _as_own_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def may_wait() -> bool:
-    """False in a thread that the client needs. The garbage collector can close a file in any thread."""
+    """Whether this thread may block, unlike those that the client needs. The garbage collector can close a file in any."""
     return not getattr(_thread_state, "is_own", False) and not in_worker()
 
 
@@ -111,7 +111,7 @@ class _Call(Generic[T]):
 
 
 class Runner:
-    """See the module docstring. `runner()` returns the one of this process."""
+    """The event loop in which the API's clients run. `runner()` returns the one of this process."""
 
     def __init__(self) -> None:
         log_as_library()
@@ -131,7 +131,7 @@ class Runner:
 
     @property
     def is_current(self) -> bool:
-        """False in a forked child, and when the interpreter has stopped its daemon threads."""
+        """Whether the runner is usable. It is not in a forked child, or once the interpreter has stopped daemon threads."""
         return self is _runner and not sys.is_finalizing()
 
     def call(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -153,7 +153,7 @@ class Runner:
         return call.outcome()
 
     async def run(self, work: Callable[[], Awaitable[T]]) -> T:
-        """The same from any event loop."""
+        """Run `work` on the runner's loop, and await its result from any event loop."""
         loop = asyncio.get_running_loop()
         if loop is self._loop:
             return await work()
@@ -231,7 +231,7 @@ class Runner:
             resume.set()
 
     def abandon(self) -> None:
-        """In the child. The descriptors keep their numbers, so that the parent's objects refer to no file of the child."""
+        """Disown the runner in a forked child. Its descriptors stay taken, so that old objects refer to no new file."""
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))  # finalizers would act for the parent, even at exit
         nothing = os.open(os.devnull, os.O_RDWR)
         for fd in list(self._selector.get_map()):
@@ -284,7 +284,7 @@ def runner() -> Runner:
 
 
 def finish() -> None:
-    """At exit: store the data of open files, and end the sessions."""
+    """Store the data of open files and end the sessions, at exit."""
     if _runner is not None:
         _runner.finish()
     if _has_frozen:
@@ -292,7 +292,7 @@ def finish() -> None:
 
 
 def _finish_with_worker(started: Runner) -> None:
-    """A worker of multiprocessing runs no exit handlers. Unless its session ends, others would wait for its lease."""
+    """Arrange to end the sessions when a multiprocessing worker, which runs no exit handlers, ends. Others would wait."""
     if (util := sys.modules.get("multiprocessing.util")) is None or not started.is_current:
         return
     if sys.modules["multiprocessing"].parent_process() is not None:
@@ -302,7 +302,7 @@ def _finish_with_worker(started: Runner) -> None:
 
 
 def _finish_after_threads() -> None:
-    """Python 3.11 runs a worker's finalizers before it stops thread pools and waits for threads."""
+    """Call `finish` after all other threads. Python 3.11 runs a worker's finalizers before it waits for them."""
 
     def others() -> list[threading.Thread]:
         own = threading.current_thread(), threading.main_thread()

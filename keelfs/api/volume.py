@@ -88,7 +88,7 @@ class Volume:
         self.close()
 
     def __reduce__(self) -> tuple[Callable[[AsyncVolume], Self], tuple[AsyncVolume]]:
-        """Only the URL and the options: another process reads the credentials itself, and connects at its first call."""
+        """Pickle only the URL and options: another process reads the credentials itself, and connects at its first call."""
         return self._around, (self._inner,)
 
     def __repr__(self) -> str:
@@ -139,8 +139,8 @@ class Volume:
         *,
         permissions: int = 0o666,
     ) -> Any:
-        """As the built-in `open`. `permissions`: of a new file, before the umask. With `buffering=0` the result is a RawFile,
-        which also reads and writes at offsets."""
+        """Open a file, as the built-in `open` does. `permissions`: of a new file, before the umask. With `buffering=0` the
+        result is a RawFile, which also reads and writes at offsets."""
         flags_of(mode)
         check_layers(mode, buffering, encoding, errors, newline)
         binary = mode if "b" in mode else mode.replace("t", "") + "b"
@@ -164,8 +164,8 @@ class Volume:
     @overload
     def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool) -> list[bytes | OSError]: ...
     def read_ranges(self, ranges: Iterable[FileRange], *, return_exceptions: bool = False) -> list[Any]:
-        """`read_bytes` for each (path, start, stop), in parallel; each file is opened once. With `return_exceptions`, an
-        OSError takes the place of a result."""
+        """Read each (path, start, stop) as `read_bytes` does, in parallel; each file is opened once. With `return_exceptions`,
+        an OSError takes the place of a result."""
         return runner().call(partial(self._inner.read_ranges, list(ranges), return_exceptions=return_exceptions))
 
     def walk(self, top: AnyPath = "/") -> Iterator[Level]:

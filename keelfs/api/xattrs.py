@@ -96,7 +96,7 @@ def _text(entry: acl.AclEntry) -> str:
 
 
 def acl_value(text: str) -> bytes:
-    """As `setfacl --set`: a later entry replaces an earlier one, and a missing mask is computed. Raises ValueError."""
+    """Encode an ACL's text as `setfacl --set` does: later entries win, and a missing mask is computed. Raises ValueError."""
     entries = {(one.tag, one.id): one for one in map(_entry, text.replace(",", " ").split())}.values()
     tags, found = {one.tag for one in entries}, list(entries)
     if tags & {acl.USER, acl.GROUP} and acl.MASK not in tags:

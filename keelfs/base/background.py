@@ -40,7 +40,7 @@ class ReadyPipe:
         self._write(why.encode("utf-8", "surrogateescape"))
 
     def close(self) -> None:
-        """In a forked process: leave the report to the parent."""
+        """Close the pipe in a forked process, which leaves the report to the parent."""
         self._write(b"")
 
     def _write(self, data: bytes) -> None:

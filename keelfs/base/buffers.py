@@ -103,7 +103,7 @@ def pool_freed_buffers(limit_bytes: int) -> None:
 
 
 def _address(view: memoryview) -> int:
-    """It stays valid as long as `view` does. `from_buffer` of ctypes refuses views that are read-only."""
+    """The address of a view, valid as long as the view is. `from_buffer` of ctypes refuses views that are read-only."""
     described = _PyBuffer()
     _get_buffer(view, described, 0)
     address = described[0] or 0

@@ -57,7 +57,7 @@ def fail_by_bug(error: Exception) -> None:
 
 
 def command(*words: object) -> str:
-    """`keelfs WORDS` for the user to type: paths with blanks are quoted for the shell."""
+    """The command line `keelfs WORDS` for the user to type, quoted for the shell."""
     return shlex.join(("keelfs", *map(str, words)))
 
 
@@ -67,7 +67,7 @@ def say(message: str) -> None:
 
 
 def show(message: str) -> None:
-    """The command's answer, for people: one line of text."""
+    """Print one line of the command's answer, for people."""
     from keelfs.base.terminal import out
 
     out.print(plain(message), markup=False)
@@ -79,7 +79,7 @@ def confirm(question: str) -> None:
 
 
 def emit_json(document: Any) -> None:
-    """The command's answer, for programs. Bytes become text with escapes that os.fsencode undoes."""
+    """Print the command's answer as JSON. Bytes become text with escapes that os.fsencode undoes."""
     json.dump(document, sys.stdout, indent=2, sort_keys=False, default=_plain)
     sys.stdout.write("\n")
 
@@ -91,14 +91,14 @@ def _plain(value: object) -> object:
 
 
 def emit_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """The command's answer, for people."""
+    """Print the command's answer as a table."""
     from keelfs.base.terminal import print_table
 
     print_table(title, columns, rows)
 
 
 def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
-    """Names and values, one a line."""
+    """Print names and values, one pair a line."""
     pairs = list(fields)
     width = max((len(name) for name, _ in pairs), default=0)
     for name, value in pairs:
@@ -106,7 +106,7 @@ def emit_fields(fields: Iterable[tuple[str, object]]) -> None:
 
 
 def counted(count: int, one: str, many: str) -> str:
-    """`1 file`, `2 files`."""
+    """A count with its noun: `1 file`, `2 files`."""
     return f"{count} {one if count == 1 else many}"
 
 
@@ -150,5 +150,5 @@ def time_text(ns: int) -> str:
 
 
 def second_text(seconds: int) -> str:
-    """As `time_text`, for whole seconds since the epoch."""
+    """Format whole seconds since the epoch as `time_text` does."""
     return time_text(seconds * 10**9).replace(".000000000", "")

@@ -40,6 +40,6 @@ class ClientError(Exception):
 
 
 def abridged(message: str, limit: int) -> str:
-    """At most `limit` characters. The middle goes, because a long error lists servers there, and ends with cause and remedy."""
+    """Shorten a message to `limit` characters. Cut its middle: an error lists servers there, and ends with the remedy."""
     head = limit // 3
     return message if len(message) <= limit else f"{message[:head]} … {message[head + 3 - limit :]}"

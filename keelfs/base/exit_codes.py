@@ -6,7 +6,7 @@ import enum
 
 
 class ExitCode(enum.IntEnum):
-    """Of `keelfs` and its child processes, except for those below."""
+    """The exit codes of `keelfs` and its child processes, except for those below."""
 
     OK = 0
     FAILURE = 1
@@ -19,7 +19,7 @@ class ExitCode(enum.IntEnum):
 
 
 class ServerExitCode(enum.IntEnum):
-    """Of `keelfs server`. The systemd unit does not restart it after CONFIG and CORRUPT."""
+    """The exit codes of `keelfs server`. The systemd unit does not restart it after CONFIG and CORRUPT."""
 
     FAILURE = 1
     CONFIG = 2
@@ -29,7 +29,7 @@ class ServerExitCode(enum.IntEnum):
 
 
 class FsckExitCode(enum.IntFlag):
-    """Of `keelfs fsck`, as fsck(8) defines them; they add up."""
+    """The exit codes of `keelfs fsck`, as fsck(8) defines them; they add up."""
 
     OK = 0
     REPAIRED = 1
@@ -40,7 +40,7 @@ class FsckExitCode(enum.IntFlag):
 
 
 class MountExitCode(enum.IntEnum):
-    """Of `mount.keelfs`, as mount(8) defines them."""
+    """The exit codes of `mount.keelfs`, as mount(8) defines them."""
 
     OK = 0
     USAGE = 1

@@ -34,7 +34,7 @@ def missing(extra: str, reason: object) -> ClientError:
 
 
 def require(extra: str) -> None:
-    """Raises ClientError unless the extra is installed. Imports nothing."""
+    """Raise ClientError unless the extra is installed. Imports nothing."""
     for module in EXTRAS[extra][1]:
         if not find_spec(module):
             raise missing(extra, f"No module named {module!r}")

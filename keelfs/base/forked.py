@@ -44,7 +44,7 @@ def silent(_title: str) -> AbstractContextManager[Callable[[int, int], None]]:
 
 
 class Processes(NamedTuple):
-    """`most`: how many run at once; 0 = one for each core, up to eight. With 1, the caller does all the work."""
+    """Runs work in `most` processes at once; 0 = one for each core, up to eight. With 1, the caller does all the work."""
 
     most: int = 1
     progress: Progress = silent
@@ -125,7 +125,7 @@ class _Child:
         return ExitCode.OK
 
     def wait(self) -> None:
-        """Raises ClientError if it has failed."""
+        """Wait for the process to end. Raises ClientError if it has failed."""
         self.status = os.waitstatus_to_exitcode(os.waitpid(self._pid, 0)[1])
         if self.status < 0:
             raise ClientError(f"a worker process was killed by signal {-self.status}; check for a lack of memory, and repeat")

@@ -31,7 +31,7 @@ _DISCARD: Final = logging.NullHandler()
 
 
 class Logger:
-    """Each method takes a message, values for its `%` placeholders, `exc_info`, and fields as keyword arguments."""
+    """A logger. Each method takes a message, values for its `%` placeholders, `exc_info`, and fields as keywords."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -103,7 +103,7 @@ def configure_logs(level: str, form: str, path: Path | None, **fields: object) -
 
 @contextlib.contextmanager
 def _hidden(module: str) -> Iterator[None]:
-    """Meanwhile, a module that is not imported yet seems to be missing."""
+    """Make a module that is not imported yet seem to be missing, within this context."""
     modules: dict[str, Any] = sys.modules
     modules.setdefault(module, None)
     try:
@@ -130,7 +130,7 @@ class _Lossy:
 
 
 def _printable(logger: object, method: str, event: EventDict) -> EventDict:
-    """Names and errors from other machines, as a terminal may show them; a traceback keeps its lines."""
+    """Make names and errors from other machines safe for a terminal. A traceback keeps its lines."""
     return {
         key: plain(value, keep="\n" if key == "exception" else "") if isinstance(value, str) else value
         for key, value in event.items()

@@ -22,7 +22,7 @@ class Part:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """From `I/N`. Raises ClientError."""
+        """Parse `I/N`. Raises ClientError."""
         found = re.fullmatch(r"(\d{1,9})/(\d{1,9})", text, re.ASCII)
         if found is None or int(found[1]) >= int(found[2]):
             advice = "write I/N with I from 0 to N - 1: the three parts of a job are 0/3, 1/3 and 2/3"
@@ -30,7 +30,7 @@ class Part:
         return cls(int(found[1]), int(found[2]))
 
     def owns(self, key: bytes) -> bool:
-        """True for exactly one of the `count` parts."""
+        """Whether this part owns the key. Exactly one of the `count` parts does."""
         return self.count == 1 or int.from_bytes(hashlib.blake2b(key, digest_size=8).digest()) % self.count == self.index
 
 

@@ -27,7 +27,7 @@ def _usage_error(message: str) -> Exception:
 
 
 def parse_size(text: str, error: Callable[[str], Exception] = _usage_error) -> int:
-    """Bytes. Units are powers of 1024 whether written K, KB or KiB. Raises a usage error."""
+    """Parse a size into bytes. Units are powers of 1024 whether written K, KB or KiB. Raises a usage error."""
     match = _SIZE.match(text)
     if match is None:
         raise error(f"{text!r} is not a size; write for example 4MiB, 300M or 0")
@@ -43,7 +43,7 @@ def parse_count(text: str, error: Callable[[str], Exception] = _usage_error) -> 
 
 
 def _whole(text: str, digits: str, unit: int, error: Callable[[str], Exception]) -> int:
-    """Exact, as a float is not beyond 2^53."""
+    """Multiply a decimal number by its unit exactly, which a float cannot do beyond 2^53."""
     number = int(Fraction(digits) * unit) if len(digits) <= _DIGITS_MAX else _NUMBER_MAX + 1
     if number > _NUMBER_MAX:
         raise error(f"{text[:40]!r} is too large; the largest number is {_NUMBER_MAX}")
@@ -51,7 +51,7 @@ def _whole(text: str, digits: str, unit: int, error: Callable[[str], Exception])
 
 
 def parse_duration(text: str, error: Callable[[str], Exception] = _usage_error) -> float:
-    """Seconds; a bare number is seconds. Raises a usage error."""
+    """Parse a duration into seconds; a bare number is seconds. Raises a usage error."""
     match = _DURATION.match(text)
     if match is None:
         raise error(f"{text!r} is not a duration; write for example 500ms, 30s or 5m")

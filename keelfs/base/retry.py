@@ -49,7 +49,7 @@ class Backoff:
         self.reset()
 
     def reset(self) -> None:
-        """An attempt succeeded: start again with the shortest delay."""
+        """Start again with the shortest delay, after an attempt has succeeded."""
         self.retries = 0
         self._started_s = self._clock()
 

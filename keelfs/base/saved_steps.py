@@ -32,7 +32,7 @@ _END: Final = "end\n"
 
 @dataclass(frozen=True, slots=True)
 class SavedSteps:
-    """Without a `directory`, it saves nothing. Forked processes may run different steps at once. Raises ClientError."""
+    """Saves the results of steps in `directory`, if any. Forked processes may run different steps. Raises ClientError."""
 
     directory: Path | None = None
     name: str = ""  # the path by which the user knows the directory
@@ -49,7 +49,7 @@ class SavedSteps:
         return self.load(step)
 
     def save(self, step: str, results: Iterable[Any]) -> None:
-        """The results must fit into JSON. Tuples come back as lists."""
+        """Save a step's results durably. They must fit into JSON, and tuples come back as lists."""
         if self.directory is None:
             return
         with _explained(self.name), open(draft := self.directory / f".{step}", "w", encoding="ascii") as file:
@@ -84,7 +84,7 @@ class SavedSteps:
         yield path
 
     def finish(self) -> None:
-        """The command has its result, so the next run starts over."""
+        """Delete the saved steps once the command has its result, so that the next run starts over."""
         if self.directory is not None:
             with _explained(self.name):
                 (self.directory / _TASK).unlink()  # first: what is left without it is never used
@@ -96,8 +96,8 @@ UNSAVED: Final = SavedSteps()
 
 @contextmanager
 def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -> Iterator[SavedSteps]:
-    """`task`: everything on which the results depend, for JSON. Raises ClientError, also if `parent` is in use, or has
-    the steps of another task."""
+    """Open the saved steps in `parent`. `task`: everything on which the results depend, for JSON. Raises ClientError, also if
+    `parent` is in use, or has the steps of another task."""
     if parent is None:
         yield UNSAVED
         return

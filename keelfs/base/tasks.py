@@ -96,7 +96,7 @@ async def cancel_all(tasks: Iterable[asyncio.Future[Any] | None]) -> None:
 
 
 async def result_of(found: T | Awaitable[T]) -> T:
-    """For calls that return their result at once if they need not wait."""
+    """Await a result if it is awaitable, for calls that return it at once if they need not wait."""
     return await found if isinstance(found, Awaitable) else found
 
 

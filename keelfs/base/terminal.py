@@ -54,7 +54,7 @@ def print_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[obje
 
 
 def _print_long_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    """The same columns, but no cell is wrapped."""
+    """Print a table without wrapping any cell."""
     padded = map(_padded, zip_longest(columns, *rows, fillvalue=""))
     heading, *lines = ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
     if title:
@@ -82,7 +82,7 @@ def progress(description: str, so_far: ProgressColumn | None = None) -> Progress
 
 @contextlib.contextmanager
 def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
-    """The same for bytes. Gives a function that is called with how many more there are, and how many there will be in all."""
+    """Show a progress bar for bytes. Yields a function that takes how many more there are, and the expected total."""
     with progress(description, DownloadColumn(binary_units=True)) as bar:
         task = bar.add_task(description, total=total)
         yield lambda count, size: bar.update(task, advance=count, total=size)
@@ -90,7 +90,7 @@ def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, i
 
 @contextlib.contextmanager
 def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
-    """The same for anything else."""
+    """Show a progress bar for a count. Yields a function that takes how many more there are, and the expected total."""
     with progress(description) as bar:
         task = bar.add_task(description, total=0)
         yield lambda count, total: bar.update(task, advance=count, total=total)
@@ -98,7 +98,7 @@ def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
 
 @contextlib.contextmanager
 def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
-    """The same with the rate. `total` is None if it is unknown. Any thread may call the function."""
+    """Show a progress bar with bytes and their rate. `total` is None if it is unknown. Any thread may call the function."""
     bar = progress(description, DownloadColumn(binary_units=True))
     bar.columns = (*bar.columns, TransferSpeedColumn())
     with bar:

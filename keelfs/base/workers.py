@@ -77,7 +77,7 @@ class Workers:
             _libc.sem_post(self._wakeups)
 
     def join(self) -> None:
-        """After `close`: block until the threads have ended."""
+        """Block until the threads have ended, after `close`."""
         for thread in self._threads:
             thread.join()
 
@@ -88,7 +88,7 @@ class Workers:
             return False
 
     def _grow(self) -> bool:
-        """False if there is no thread at all: the process has too many, or an early release of Python 3.12 is exiting."""
+        """Try to add a thread. False if there is none: the process has too many, or an early Python 3.12 is exiting."""
         thread = _Worker(target=self._work, name=self._name, daemon=True)
         with contextlib.suppress(RuntimeError):
             thread.start()
@@ -133,7 +133,7 @@ class _Outcomes:
         return found
 
     def produce(self, future: asyncio.Future[T], call: Callable[..., T], arguments: tuple[Any, ...]) -> None:
-        """In a worker thread."""
+        """Run a call in a worker thread, and queue its outcome for the loop."""
         if future.cancelled():
             return
         try:
@@ -160,7 +160,7 @@ class _Outcomes:
 
 
 def _for_future(error: BaseException) -> Exception:
-    """A future refuses StopIteration. A panic in a library that is written in Rust is no Exception, so no caller handles it."""
+    """Wrap what a future or its caller cannot handle in a RuntimeError: StopIteration, or a Rust library's panic."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     wrapped = RuntimeError(f"a call in a thread has raised {error!r}")

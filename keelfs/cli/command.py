@@ -86,7 +86,7 @@ class CommandList(TyperGroup):
     order: ClassVar[tuple[str, ...]] = ()  # the full names of all commands
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Typer would put all groups after all other commands."""
+        """The commands in the table's order. Typer would put all groups after all other commands."""
         above = ctx.command_path.removeprefix(ctx.find_root().command_path).split()
         return sorted(self.commands, key=lambda name: self.order.index(" ".join((*above, name))))
 

@@ -11,7 +11,7 @@ import typer
 
 @dataclass(frozen=True, slots=True)
 class TlsOptions:
-    """For every command that asks a server."""
+    """The options of every command that asks a server."""
 
     heading: ClassVar[str] = "Connection"
 
@@ -34,7 +34,7 @@ class TlsOptions:
 
 @dataclass(frozen=True, slots=True)
 class TokenOptions:
-    """For commands that need only the client port."""
+    """The options of commands that need only the client port."""
 
     heading: ClassVar[str] = "Token"
 
@@ -55,7 +55,7 @@ class TokenOptions:
 
 @dataclass(frozen=True, slots=True)
 class KeyOptions:
-    """For commands that read or write the data of an encrypted volume."""
+    """The options of commands that read or write the data of an encrypted volume."""
 
     heading: ClassVar[str] = "Encryption"
 

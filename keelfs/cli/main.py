@@ -82,12 +82,12 @@ def _options(
 
 
 def _drop_output() -> None:
-    """What stdout still holds goes nowhere: the interpreter would fail to write it at the end."""
+    """Redirect stdout to /dev/null, or the interpreter would fail to write what it still holds at the end."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _load(words: Sequence[str]) -> typer.Typer:
-    """Like `make_app`. Searching the imported modules for cycles, and again at the exit, would slow a short command down."""
+    """Call `make_app` without garbage collection, which would slow a short command down, now and at its exit."""
     gc.disable()
     try:
         return make_app(words)
@@ -98,7 +98,7 @@ def _load(words: Sequence[str]) -> typer.Typer:
 
 
 def _run(words: list[str]) -> None:
-    """The servers refuse a path through a junction before they do anything. Then run again with URLs of the attached volume."""
+    """Run a command. If the servers refuse a path through a junction, repeat it with URLs of the attached volume."""
     app = _load(words)
     while True:
         try:

@@ -25,14 +25,14 @@ _WORDS: Final = {option: word for word, options in _OPTIONS.items() for option i
 
 
 def of_option(option: Any) -> str:
-    """For an option without a `metavar`. One that is not in the table gets the last word of its name: `--cache-dir DIR`."""
+    """The word for an option without a `metavar`: from the table, or else its name's last word (`--cache-dir DIR`)."""
     name = max(option.opts, key=len).lstrip("-")
     last: str = name.rpartition("-")[2]
     return _WORDS.get(name) or _WORDS.get(last) or last.upper()
 
 
 def of_argument(argument: Any) -> str:
-    """With an ellipsis if it may be repeated."""
+    """The word for an argument, with an ellipsis if it may be repeated."""
     word: str = (argument.metavar or argument.name.upper()).removesuffix("...")
     return (word[1:-1] if word.startswith("[") else word) + ("..." if argument.nargs < 0 else "")
 

@@ -107,7 +107,7 @@ def run(words: Sequence[str]) -> None:
 
 
 def main() -> None:
-    """The program; exits the process."""
+    """Run the mount helper, and exit the process."""
     code = MountExitCode.OK
     try:
         run(sys.argv[1:])

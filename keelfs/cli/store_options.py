@@ -14,7 +14,7 @@ def _limit(direction: str) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class StoreOptions:
-    """For commands that read or write file data."""
+    """The options of commands that read or write file data."""
 
     heading: ClassVar[str] = "Object store"
 
@@ -30,7 +30,7 @@ class StoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class DownloadOptions:
-    """For a member of a cache group without a mount. It writes nothing, and its readers do the waiting."""
+    """The options of a cache group's member without a mount. It writes nothing, and its readers do the waiting."""
 
     download_limit: Annotated[str, _limit("from")] = ""
 

@@ -60,8 +60,7 @@ def statistics_socket_path(mountpoint: Path, directory: Path | None = None) -> P
 
 
 def _started(pid: int) -> int:
-    """When a process started, in clock ticks since the machine did: numbers of processes are used again. Raises
-    ProcessLookupError if it has ended or is ending."""
+    """A process's start in clock ticks since boot, since PIDs are reused. Raises ProcessLookupError if it is ending or gone."""
     process = Path("/proc", str(pid))
     if not (process / "cmdline").read_bytes():  # it has given up its memory
         raise ProcessLookupError(pid)

@@ -51,7 +51,7 @@ _BARE_RATE_MIN: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Every value is text as on the command line (but for switches); the command that uses it parses it."""
+    """The site's settings. Every value is text as on the command line (but for switches), which its command parses."""
 
     listen: str = "127.0.0.1:7420"
     admin: str = ""  # empty: the port after the one of `listen` or of the URL
@@ -87,7 +87,7 @@ class Settings:
     log_format: str = "console"
 
     def cache(self, limit_bytes: int) -> CacheSettings:
-        """With `limit_bytes` for `cache_size`, which each caller parses with its own kind of error. Raises ClientError."""
+        """The cache's settings. Each caller parses `cache_size` into `limit_bytes` with its own error. Raises ClientError."""
         if self.cache_dir:
             directories = parse_directories(self.cache_dir)
         else:
@@ -95,7 +95,7 @@ class Settings:
         return CacheSettings(directories, limit_bytes, parse_free_share(self.cache_free))
 
     def store_limits(self) -> StoreLimits:
-        """Raises ClientError."""
+        """Parse the store's timeout and rate limits. Raises ClientError."""
         from keelfs.client.blocks.settings import StoreLimits  # here: most commands need none of its imports
 
         def wrong(name: str) -> Callable[[str], ClientError]:

@@ -116,7 +116,7 @@ def located(text: str) -> Path:
 
 
 def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
-    """lstat of a located path. Raises OSError, and ClientError for a symbolic link on the way."""
+    """Call lstat on a located path. Raises OSError, and ClientError for a symbolic link on the way."""
     at, fd = mount.mountpoint, os.open(mount.mountpoint, os.O_PATH)
     try:
         for name in path.relative_to(at).parts:
@@ -129,7 +129,7 @@ def lstat_on(mount: MountTableEntry, path: Path) -> os.stat_result:
 
 
 def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
-    """For a located path below a junction: the attached volume, as if it were mounted there. Otherwise `mount`. The path need
+    """The attached volume that a located path is in, as if it were mounted at its junction; otherwise `mount`. The path need
     not exist. Raises ClientError."""
     is_bound = mount.root != Path("/")
     if path == mount.mountpoint and not is_bound:
@@ -152,7 +152,7 @@ def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
 
 
 def _attribute(fd: int, name: bytes) -> bytes:
-    """Empty if it is missing."""
+    """The value of an extended attribute; empty if it is missing."""
     try:
         return os.getxattr(f"/proc/self/fd/{fd}", name)
     except OSError as error:
@@ -234,8 +234,8 @@ def server_admin_addresses(server: str, override: str) -> tuple[str, ...]:
 
 
 def noted_admin_addresses(server: str) -> tuple[str, ...]:
-    """For a path on a mount of this user: the admin addresses of the nodes that the mount knows now. They may be those of any
-    Raft group, so they are only good for looking. Raises ClientError."""
+    """The admin addresses of the nodes that this user's mount at a path knows now. They may be those of any Raft group, so they
+    are only good for looking. Raises ClientError."""
     if server.startswith(SCHEME) or not is_path(server) or (mount := mount_of(located(server))) is None:
         return ()
     return tuple(

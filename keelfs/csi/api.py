@@ -52,7 +52,7 @@ class ResourceKind:
     plural: str
 
     def path(self, namespace: str = "", name: str = "") -> str:
-        """Without a namespace: of a kind that has none, or of all namespaces. Raises ApiError for a name that is a path."""
+        """The API path of objects, in all namespaces if none is given. Raises ApiError for a name that is itself a path."""
         if any(part in (".", "..") or set(part) & set("/%?#") for part in (namespace, name)):
             raise ApiError(f"{namespace[:80]!r} and {name[:80]!r} cannot name a {self.name}", HTTPStatus.BAD_REQUEST)
         group = "apis" if "/" in self.api_version else "api"
@@ -73,7 +73,7 @@ STORAGE_CLASS: Final = ResourceKind("storage.k8s.io/v1", "StorageClass", "storag
 
 
 class ApiError(ClientError):
-    """`status`: the HTTP status, such as 409 for a conflict or an object that exists; 0 if the server did not answer."""
+    """A failed API call. `status`: the HTTP status, such as 409 for a conflict; 0 if the server did not answer."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message, exit_code=ExitCode.FAILURE if status else ExitCode.UNAVAILABLE)
@@ -113,21 +113,21 @@ class Api:
         await self._http.aclose()
 
     async def get(self, kind: ResourceKind, name: str, namespace: str = "") -> Json | None:
-        """None if it does not exist."""
+        """Fetch an object; None if it does not exist."""
         if name:
             with _unless_missing():
                 return await self._request("GET", kind.path(namespace, name))
         return None
 
     async def listing(self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = "") -> ResourceList:
-        """`labels`, `fields`: selectors, as for kubectl."""
+        """List all objects that match the selectors `labels` and `fields`, written as for kubectl."""
         pages = [page async for page in self.pages(kind, namespace, labels=labels, fields=fields)]
         return ResourceList([one for page in pages for one in page.items], pages[-1].version)
 
     async def pages(
         self, kind: ResourceKind, namespace: str = "", *, labels: str = "", fields: str = ""
     ) -> AsyncGenerator[ResourceList]:
-        """The same in pieces, at least one."""
+        """Yield a listing in pages, at least one."""
         query = {"labelSelector": labels, "fieldSelector": fields, "limit": str(_PAGE)}
         while True:
             page = await self._request("GET", kind.path(namespace), query=query)
@@ -140,8 +140,8 @@ class Api:
     async def watch(
         self, kind: ResourceKind, version: str, namespace: str = "", *, labels: str = "", fields: str = ""
     ) -> AsyncGenerator[tuple[str, Json]]:
-        """ADDED, MODIFIED, DELETED or BOOKMARK with the object, until the server ends the watch after some minutes. Status 410:
-        the version is too old, list again."""
+        """Yield ADDED, MODIFIED, DELETED or BOOKMARK with the object, until the server ends the watch after some minutes.
+        Status 410: the version is too old, list again."""
         query = {"labelSelector": labels, "fieldSelector": fields, "resourceVersion": version}
         query |= {"watch": "true", "allowWatchBookmarks": "true", "timeoutSeconds": str(_WATCH_S)}
         timeout = httpx2.Timeout(_TIMEOUT_S, read=_WATCH_S + _TIMEOUT_S)
@@ -159,12 +159,12 @@ class Api:
                         yield change["type"], change["object"]
 
     async def create(self, kind: ResourceKind, new: Json) -> Json:
-        """`apiVersion` and `kind` are added."""
+        """Create an object, with `apiVersion` and `kind` added."""
         body = {"apiVersion": kind.api_version, "kind": kind.name, **new}
         return await self._request("POST", kind.path(new["metadata"].get("namespace", "")), body)
 
     async def replace(self, kind: ResourceKind, changed: Json) -> Json:
-        """Refused with 409 if the object has changed since its `metadata.resourceVersion`."""
+        """Replace an object. Refused with 409 if it has changed since its `metadata.resourceVersion`."""
         metadata = changed["metadata"]
         body = {"apiVersion": kind.api_version, "kind": kind.name, **changed}
         return await self._request("PUT", kind.path(metadata.get("namespace", ""), metadata["name"]), body)
@@ -172,15 +172,15 @@ class Api:
     async def patch(
         self, kind: ResourceKind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
     ) -> Json:
-        """A merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with 409
-        if the object has changed. `status`: of that subresource."""
+        """Apply a merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with
+        409 if the object has changed. `status`: of that subresource."""
         form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
         return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
 
     async def delete(
         self, kind: ResourceKind, name: str, namespace: str = "", *, uid: str = "", grace_s: int | None = None
     ) -> None:
-        """A missing object is no error. `uid`: refuse with 409 if the name belongs to another object by now."""
+        """Delete an object, if it exists. `uid`: refuse with 409 if the name belongs to another object by now."""
         assert name, "without a name, this would delete all objects of the kind"
         options = {"preconditions": {"uid": uid} if uid else None, "gracePeriodSeconds": grace_s}
         with _unless_missing():

@@ -21,7 +21,7 @@ _log = get_logger(__name__)
 
 
 class Informer(Generic[T]):
-    """`extract` returns None for an object that is of no interest. `labels`, `fields`: selectors."""
+    """Follows the objects of a kind. `extract` returns None for one that is of no interest. `labels`, `fields`: selectors."""
 
     def __init__(
         self, api: Api, kind: ResourceKind, extract: Callable[[Json], T | None], *, labels: str = "", fields: str = ""
@@ -34,7 +34,7 @@ class Informer(Generic[T]):
         self._labels, self._fields = labels, fields
 
     async def run(self) -> None:
-        """Until it is cancelled. A kind that the cluster does not know yet stays unlisted."""
+        """Follow the objects' changes until cancelled. A kind that the cluster does not know yet stays unlisted."""
         version, backoff = "", Backoff(_RETRY)
         while True:
             try:

@@ -47,7 +47,7 @@ class CsiMountOptions:
 
     @classmethod
     def parse(cls, given: Iterable[str]) -> Self:
-        """Each item may hold several options, separated by commas. Raises ClientError."""
+        """Parse mount options. Each item may hold several, separated by commas. Raises ClientError."""
         words = tuple(word.strip() for item in given for word in item.split(",") if word.strip())
         if len(words) > _COUNT_MAX:
             raise ClientError(f"there are more than {_COUNT_MAX} mountOptions; remove some", exit_code=ExitCode.USAGE)
@@ -62,14 +62,14 @@ class CsiMountOptions:
         return cls(words)
 
     def arguments(self) -> list[str]:
-        """For `keelfs mount`."""
+        """The options as arguments of `keelfs mount`."""
         flags = ",".join(word for word in self.words if word in _FLAGS)
         settings = [f"--{name.replace('_', '-')}={value}" for name, value in self._settings().items()]
         switches = [f"--{word.replace('_', '-')}" for word in _SWITCHES if word in self.words]
         return [*settings, *switches, *(("-o", flags) if flags else ())]
 
     def for_kernel(self, source: str = "keelfs", *, squashed: bool = False) -> kernel_mount.MountOptions:
-        """For mount(2). `squashed`: the grant maps all callers to one user, so the kernel must not check permissions."""
+        """The options for mount(2). `squashed`: all callers become one user, so the kernel must not check permissions."""
         chosen: dict[str, Any] = dict(OPTIONS[word] for word in self.words if word in _FLAGS)
         checks = not squashed and self._settings().get("squash") != "all"
         return kernel_mount.MountOptions(fsname=source, default_permissions=checks, **chosen)

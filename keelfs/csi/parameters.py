@@ -56,7 +56,7 @@ def _like(pattern: str, advice: str) -> AfterValidator:
 
 
 def _path(text: str) -> str:
-    """Without a slash at either end."""
+    """Validate a path, and return it without a slash at either end."""
     names = [name for name in text.split("/") if name]
     if any(name in (".", "..") or not name.isprintable() or len(name.encode()) > _NAME_BYTES_MAX for name in names):
         raise ValueError("write a path without '.', '..', control characters and overlong names")
@@ -99,7 +99,7 @@ class Strings(BaseModel):
 
     @classmethod
     def parse(cls, given: Mapping[str, str]) -> Self:
-        """Ignores the keys that Kubernetes reserves. Raises ClientError, which names each wrong key."""
+        """Parse the strings, except keys that Kubernetes reserves. Raises ClientError, which names each wrong key."""
         try:
             return cls.model_validate({key: value for key, value in given.items() if not key.startswith(RESERVED_PREFIXES)})
         except ValidationError as error:
@@ -134,7 +134,7 @@ class MountSettings(Strings):
 
 
 class VolumeAttributes(MountSettings):
-    """Of a PersistentVolume. Paths begin at the volume's root, and have no slash at either end."""
+    """The attributes of a PersistentVolume. Paths begin at the volume's root, and have no slash at either end."""
 
     volume: VolumeName
     path: VolumePath = ""  # what the claim's pods see
@@ -153,7 +153,7 @@ class VolumeAttributes(MountSettings):
 
 
 class ClassParameters(MountSettings):
-    """Of a StorageClass. With `volume`, each claim gets a directory in it. With `store`, each gets a volume of its own."""
+    """A StorageClass's parameters. With `volume`, each claim gets a directory in it; with `store`, a volume of its own."""
 
     volume: VolumeName = ""
     directory: VolumePath = ""

@@ -44,8 +44,8 @@ _CERTIFICATE: Final = re.compile(r"-----BEGIN CERTIFICATE-----[^-]*-----END CERT
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """`ca`, `cert`, `key`: PEM. They are empty for a cluster without TLS. `volume_keys`: of an encrypted volume; the first
-    is for new ones. `key_namespaces`: those whose sidecars may get them."""
+    """A cluster's addresses and credentials. `ca`, `cert`, `key`: PEM; empty for a cluster without TLS. `volume_keys`: of an
+    encrypted volume; the first is for new ones. `key_namespaces`: those whose sidecars may get them."""
 
     servers: tuple[Address, ...]
     ca: str = field(default="", repr=False)
@@ -57,7 +57,7 @@ class Secret:
 
     @classmethod
     def parse(cls, given: Mapping[str, str]) -> Self:
-        """From the `secrets` of a CSI request. Raises ClientError."""
+        """Parse the `secrets` of a CSI request. Raises ClientError."""
         if not given:
             raise _wrong("is missing; name it in the class (csi.storage.k8s.io/*-secret-name) or in the PersistentVolume")
         needed = ("servers",) if given.get("insecure", "").strip() == "true" else ("servers", *_TLS_KEYS)
@@ -89,11 +89,11 @@ class Secret:
 
     @property
     def key_file(self) -> str:
-        """`volume_keys` as a mount reads them."""
+        """The text of `volume_keys` as a mount reads them."""
         return "".join(f"{key.hex()}\n" for key in self.volume_keys)
 
     def require_key(self, encryption: Encryption | None) -> None:
-        """Raises ClientError unless a mount can start with this Secret on a volume with this setting."""
+        """Raise ClientError unless a mount can start with this Secret on a volume with this setting."""
         if encryption is None and self.volume_keys:
             raise _wrong(
                 f"has a {VOLUME_KEY}, but the volume is not encrypted; use another Secret, or run `keelfs volume key enable`"

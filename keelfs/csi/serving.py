@@ -67,7 +67,7 @@ def code_of(error: ClientError) -> StatusCode:
 
 
 def require(request: Any, *fields: str) -> None:
-    """Raises CsiError if one of these fields of a request is empty."""
+    """Raise CsiError if one of these fields of a request is empty."""
     given = {field.name for field, _ in request.ListFields()}
     if missing := [field for field in fields if field not in given]:
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"the request lacks {', '.join(missing)}")
@@ -94,7 +94,7 @@ class OneAtATime:
         self._running: dict[str, asyncio.Task[Any]] = {}
 
     async def run(self, key: str, operation: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Raises what the operation raises, or CsiError (ABORTED) if another one is running for `key`."""
+        """Run an operation to its end, or raise CsiError (ABORTED) if another one is running for `key`."""
         if key in self._running:
             raise CsiError(StatusCode.ABORTED, f"another operation on {key[:128]} is in progress; try again")
         task = asyncio.create_task(operation())
@@ -114,7 +114,7 @@ class OneAtATime:
 
 
 class IdentityService(csi_pb2_grpc.IdentityServicer):
-    """`topology`: the nodes report where they are."""
+    """The CSI identity service. `topology`: the nodes report where they are."""
 
     def __init__(self, *, topology: bool = False) -> None:
         self._topology = topology

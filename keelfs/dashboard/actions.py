@@ -113,7 +113,7 @@ def _directory(query: FormFields) -> str:
 
 
 def _removed_name(query: FormFields) -> str:
-    """From the entry itself, so that a forged link cannot show one name and restore another."""
+    """The removed name, taken from the entry itself, so that a forged link cannot show one name and restore another."""
     return os.fsdecode(query.raw("entry").split(b"-", 2)[-1])
 
 

@@ -22,7 +22,7 @@ class HealthSummary(NamedTuple):
 
 
 def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = None) -> HealthSummary:
-    """`mirror`: the cluster's own standing as a mirror, if known."""
+    """Summarize the servers' health. `mirror`: the cluster's own standing as a mirror, if known."""
     verdict = judge(view)
     problems = [*verdict.problems, *filter(None, [None if mirror is None else of_mirror(mirror)])]
     if not problems and any(one.backups and one.backups.volumes and not one.backups.status.has_state for one in view.groups):
@@ -45,7 +45,7 @@ def health(view: ClusterView, mirror: changelog_pb2.MirrorStatusReply | None = N
 def overall(
     servers: HealthSummary, problems: Sequence[str], unread: Mapping[str, str], *, has_hints: bool = False
 ) -> HealthSummary:
-    """Healthy only if every source was read, and none has a problem.
+    """Summarize all sources: healthy only if every one was read, and none has a problem.
 
     `problems`: of all sources but the servers' own health, as sentences, the worst first. `unread`: sources, and why.
     """

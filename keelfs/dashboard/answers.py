@@ -44,7 +44,7 @@ _THREADS: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Question(Generic[T_co]):
-    """`ask` gets a VisitorAccess and the arguments. It runs in a thread, and raises ClientError."""
+    """A call whose answer is cached. `ask` gets a VisitorAccess and the arguments, runs in a thread, and raises ClientError."""
 
     ask: Callable[..., T_co | Gathered[T_co]]
     scans: bool = False  # its cost grows with the sessions, files or changes
@@ -75,7 +75,7 @@ class CostLimiter:
         self._paid_s = 0.0
 
     def charge(self, cost_s: float) -> float:
-        """Returns how long to wait."""
+        """Add a cost, and return how long to wait."""
         now_s = self._clock()
         self._paid_s = max(self._paid_s, now_s - BURST_S) + cost_s
         return max(self._paid_s - now_s, 0.0)
@@ -91,7 +91,7 @@ class _Kept:
 
 
 class AnswerCache:
-    """For one event loop. `clock`: seconds, never running backwards."""
+    """Caches the answers to questions, on one event loop. `clock`: seconds, never running backwards."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -102,11 +102,11 @@ class AnswerCache:
         self._threads = {scans: ThreadPoolExecutor(_THREADS, "ask") for scans in (False, True)}
 
     def expire(self) -> None:
-        """After an action, so that the next page shows its effect."""
+        """Drop all answers after an action, so that the next page shows its effect."""
         self._kept.clear()
 
     async def get(self, line: VisitorAccess, question: Question[T], *arguments: Hashable) -> CachedAnswer[T]:
-        """Raises ClientError."""
+        """The cached answer to a question, which is asked again if that is due. Raises ClientError."""
         kept = self._entry((line, question, arguments))
         if kept.call is None and self._clock() >= kept.fresh_until_s and self._pending[line.name] < PENDING_MAX:
             self._pending[line.name] += 1

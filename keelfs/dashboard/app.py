@@ -81,7 +81,7 @@ class DashboardOptions:
 
 
 class Dashboard:
-    """`app` is the ASGI application."""
+    """The dashboard's web application; `app` is its ASGI form."""
 
     def __init__(self, clients: Clients, options: DashboardOptions) -> None:
         self.logins: Final = Logins(clients.tls, time.time)
@@ -276,7 +276,7 @@ def _redirect(to: str) -> Response:
 
 
 def _cookie_name(request: Request) -> str:
-    """Browsers share cookies among the ports of a machine, which may have several dashboards."""
+    """The cookie's name, with the port: browsers share cookies among a machine's ports, and so among its dashboards."""
     return f"keelfs{request.headers['host'].rpartition(']')[2].partition(':')[2]}"
 
 
@@ -285,7 +285,7 @@ def _is_own_origin(request: Request) -> bool:
 
 
 async def _form(request: Request) -> FormFields:
-    """Raises ClientError."""
+    """Read a posted form, within limits of size and time. Raises ClientError."""
     body = b""
     with contextlib.suppress(TimeoutError, ClientDisconnect):
         async with asyncio.timeout(_FORM_S), contextlib.aclosing(request.stream()) as pieces:

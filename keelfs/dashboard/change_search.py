@@ -34,7 +34,7 @@ class FoundChanges(NamedTuple):
 
 
 def search(client: AdminClient, wanted: ChangeQuery, clock: Callable[[], float]) -> FoundChanges:
-    """Raises ClientError."""
+    """Search the changelog backwards for matching changes, for a limited time. Raises ClientError."""
     kept, ends_s = client.changelog_stat(wanted.volume), clock() + SEARCH_S
     before = wanted.before or Position(kept.last)
     start = end = min(before.index if before.item else before.index - 1, kept.last)

@@ -41,7 +41,7 @@ class Clients:
                 client.close()
 
     def find_groups(self, connect: all_groups.Connect) -> Sequence[admin_pb2.RaftGroup]:
-        """`groups`, after asking again if they are old."""
+        """Return `groups`, after asking again if they are old."""
         is_old = time.monotonic() >= self._groups_until_s
         if is_old and self.groups:  # if the first group hangs, only this caller waits for it
             self._groups_until_s = time.monotonic() + _GROUPS_S
@@ -50,7 +50,7 @@ class Clients:
         return self.groups
 
     def _anywhere(self) -> tuple[str, ...]:
-        """The nodes of every Raft group know the grants, and refer a call to the group of its volume."""
+        """The admin addresses of all Raft groups. Each node knows the grants, and refers a call to its volume's group."""
         return tuple(dict.fromkeys((*self.addresses, *(at for one in self.groups for at in one.admin))))
 
     def patient(self) -> AdminClient:

@@ -65,7 +65,7 @@ class Chart(NamedTuple):
 def chart(
     series: Sequence[Sequence[tuple[float, float]]], unit: int, ends_s: tuple[float, float], gap_s: float = math.inf
 ) -> Chart:
-    """Lines through (time, value) pairs, oldest first. They break between pairs that are more than `gap_s` apart.
+    """Draw lines through (time, value) pairs, oldest first. They break between pairs that are more than `gap_s` apart.
 
     `unit`: 1024 for bytes, 1000 for counts. `ends_s`: the times at the left and the right edge.
     """

@@ -47,7 +47,7 @@ class Known:
         return self.survey.findings("") if self.survey else []
 
     def claim(self, about: pb.Directory | pb.Hint) -> Row[Any] | None:
-        """A copy of a claim in another KeelFS volume has the same mark."""
+        """The claim with this mark in this KeelFS volume. A copy in another volume has the same mark."""
         return self.survey.claims_by_mark.get((about.volume, about.persistent_volume)) if self.survey else None
 
     def sized_claim(self, volume: str, path: bytes) -> Row[Any] | None:
@@ -61,7 +61,7 @@ class Known:
         return row.label if row else ""
 
     def hints(self, given: Iterable[pb.Hint]) -> list[pb.Hint]:
-        """With claims also where the servers know none, as for static volumes. Without hints that a finding repeats."""
+        """The hints with claims named, also where the servers know none. Hints that a finding repeats are left out."""
         told = []
         for hint in given:
             text, claim = hint.text, self.claim(hint)
@@ -77,7 +77,7 @@ class Known:
 
 
 async def known(visit: Visit) -> Known:
-    """Raises nothing."""
+    """What is known about Kubernetes, if the visitor may see it. Raises nothing."""
     if visit.kubernetes is None or not visit.has([Role.OPERATOR]):
         return Known()
     try:
@@ -117,7 +117,7 @@ async def kubernetes(visit: Visit) -> dict[str, Any]:
 
 
 async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, dict[str, str]]:
-    """With the sources that could not be read, and why."""
+    """The survey of Kubernetes, and the sources that could not be read, each with the reason."""
     unread = {"Kubernetes": observer.trouble} if observer.trouble else {}
     limits: list[pb.Limit] = []
     try:
@@ -129,7 +129,7 @@ async def _survey(visit: Visit, observer: KubernetesObserver) -> tuple[Survey, d
 
 
 def limit_of(told: pb.Limit) -> Limit:
-    """Without the figures, so that a survey stays valid while they change."""
+    """Convert a nearly full limit, without its figures, so that a survey stays valid while they change."""
     lacks_bytes = told.bytes_max > 0 and told.bytes_max - told.bytes <= min(_FREE_BYTES_MIN, told.bytes_max // 100)
     lacks_inodes = 0 < told.inodes_max <= told.inodes
     shares = [used / most if most else 0 for used, most in ((told.bytes, told.bytes_max), (told.inodes, told.inodes_max))]

@@ -42,7 +42,7 @@ def sign_login(files: ClientTlsFiles | None, now_s: float, ttl: str = TTL, *, ac
 
 @dataclass(slots=True)
 class Login:
-    """`name` and `token` are empty for a cluster without TLS."""
+    """A visitor's login. `name` and `token` are empty for a cluster without TLS."""
 
     name: str = ""
     token: str = field(default="", repr=False)
@@ -54,7 +54,7 @@ class Login:
 
 
 class Logins:
-    """`files`: the dashboard's own; None if the cluster has no TLS. `clock`: seconds since the epoch."""
+    """The current logins. `files`: the dashboard's own; None if the cluster has no TLS. `clock`: seconds since the epoch."""
 
     def __init__(self, files: ClientTlsFiles | None, clock: Callable[[], float]) -> None:
         self._files = files
@@ -79,7 +79,7 @@ class Logins:
         return Login(holder.name, token, holder.expires_s, holder.looks_only)
 
     def add(self, login: Login) -> None:
-        """A name with too many logins loses its oldest."""
+        """Store a login, and drop the expired ones. A name with too many logins loses its oldest."""
         live = [one for one in (*self._by_key.values(), login) if self._clock() < one.expires_s]
         surplus = [one.key for one in live if one.name == login.name][:-PER_NAME_MAX]
         self._by_key = {one.key: one for one in live if one.key not in surplus}

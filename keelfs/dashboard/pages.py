@@ -283,7 +283,7 @@ def _fullest(limited: list[admin_pb2.Quota]) -> Quotas:
 
 
 def _former_path(one: admin_pb2.RecentlyRemoved) -> bytes:
-    """An ellipsis stands for directories that are removed too, or were not found."""
+    """A removed entry's former path. An ellipsis stands for directories that are removed too, or were not found."""
     unknown = "…".encode()
     return (_IN_TRASH.sub(unknown + b"/", one.directory) or unknown).rstrip(b"/") + b"/" + one.name
 

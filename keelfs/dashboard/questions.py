@@ -39,7 +39,7 @@ def _of_groups(
     *,
     scans: bool = False,
 ) -> Question[T]:
-    """`of_one` asks a cluster with one Raft group."""
+    """A question that `of_one` asks a cluster with one Raft group, and `of_all` a cluster with several."""
 
     def ask(line: VisitorAccess, *arguments: object) -> T | Gathered[T]:
         if groups := line.clients.find_groups(line.client):
@@ -86,7 +86,7 @@ def _mount(asked: AdminClient | Leaders, session: int) -> Any:
 
 
 def _worst_mirror(leaders: Leaders) -> Gathered[changelog_pb2.MirrorStatusReply]:
-    """Each Raft group follows its source by itself."""
+    """The status of the Raft group whose mirroring is worst. Each group follows its source by itself."""
     found = leaders.ask(AdminClient.mirror_status)
     worst = max(found.value.values(), key=lambda one: (cluster_view.of_mirror(one) is not None, one.lag_ms))
     return Gathered(worst, found.missing)

@@ -28,12 +28,12 @@ def _text(value: object) -> str:
 
 
 def _breakable(path: object) -> Markup:
-    """Lines may break after its slashes."""
+    """A path as HTML in which lines may break after the slashes."""
     return Markup("/<wbr>").join(_text(path).split("/"))
 
 
 def _prose(text: str) -> Markup:
-    """Text with commands between backticks."""
+    """Render text as HTML, with the commands between backticks as code."""
     parts = plain(text).split("`")
     return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in enumerate(parts))
 

@@ -69,5 +69,5 @@ def listed(client: AdminClient, volume: str, path: bytes) -> SnapshotList:
 
 
 def compared(client: AdminClient, volume: str, path: bytes, old: bytes, new: bytes) -> list[snapshot_diff.DiffEntry]:
-    """An empty `new` stands for now."""
+    """The differences between two snapshots of a directory. An empty `new` stands for now."""
     return AdminDirectory(client, volume, path, _DIFF_READS).run(lambda at: snapshot_diff.diff(at, old, new or None))

@@ -46,7 +46,7 @@ class FormFields:
         return self.given.get(name, b"").decode("utf-8", "replace").strip()[:most]
 
     def numbers(self, name: str) -> tuple[int, ...]:
-        """Separated by dots. Raises ClientError."""
+        """Parse a field of numbers that are separated by dots. Raises ClientError."""
         parts = self.text(name).encode().split(b".") if self.text(name) else []
         if not all(part.isdigit() and len(part) <= _DIGITS_MAX and int(part) < 2**64 for part in parts):
             raise ClientError(f"the parameter {name} must be a number", exit_code=ExitCode.USAGE)
@@ -57,7 +57,7 @@ class FormFields:
 
 
 class Visit:
-    """`may_act`: the dashboard and the login both allow actions. `kubernetes`: None without access to it."""
+    """One request for a page. `may_act`: the dashboard and the login both allow actions. `kubernetes`: None without access."""
 
     def __init__(
         self,
@@ -78,13 +78,13 @@ class Visit:
         self._answers = answers
 
     async def ask(self, question: Question[T], *arguments: Hashable) -> T:
-        """Raises ClientError."""
+        """The answer to a question, perhaps from the cache. Raises ClientError."""
         answer = await self._answers.get(self.line, question, *arguments)
         self.used.append(answer)
         return answer.value
 
     async def attempt(self, question: Question[T], *arguments: Hashable) -> T | ClientError:
-        """For a part of a page."""
+        """Ask a question for one part of a page, and return its error instead of raising it."""
         try:
             return await self.ask(question, *arguments)
         except ClientError as error:
@@ -104,7 +104,7 @@ class Visit:
         return url(where, **(self.query.given | changed))
 
     async def volumes(self) -> list[str]:
-        """Those that the visitor can choose, the largest first. Empty for a tenant of all volumes, who may not list them."""
+        """The volumes that the visitor can choose, largest first. Empty for a tenant of all volumes, who may not list them."""
         if self.has([Role.OPERATOR, Role.MIRROR]):
             found = sorted(await self.ask(questions.VOLUMES), key=lambda one: -one.bytes_used)
             return [one.name for one in found if not one.destroyed]

@@ -49,7 +49,7 @@ class UnnamedFile:
 
 
 class KeelReader(io.BufferedReader):
-    """It has none of fsspec's caches: the client reads ahead and caches by itself. `size`: when it was opened."""
+    """A file to read, without fsspec's caches: the client reads ahead and caches by itself. `size`: when it was opened."""
 
     raw: RawFile
 
@@ -58,7 +58,7 @@ class KeelReader(io.BufferedReader):
         self.fs, self.path, self.size = fs, path, size
 
     def read_buffer(self, size: int) -> Any:
-        """pyarrow prefers this to `read`. Its pool reuses memory, whereas each new page of a `bytes` costs a fault."""
+        """Read into a buffer of pyarrow's pool, which it prefers to `read`: each new page of a `bytes` costs a fault."""
         import pyarrow
 
         buffer = pyarrow.allocate_buffer(size)
@@ -78,7 +78,7 @@ def _reopen(fs: AbstractFileSystem, path: str, position: int) -> KeelReader:
 
 
 class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no types
-    """For `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
+    """A reader for `blockcache::`, which replaces `cache` with a sparse local file and a set of the blocks in it."""
 
     def __init__(self, reader: KeelReader, block_size: int | None, size: int | None) -> None:
         """`size`: that of the local file, if there is one."""
@@ -94,7 +94,7 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
         return data
 
     def read(self, length: int | None = -1) -> bytes:
-        """fsspec counts blocks whose fetch has failed, and one beyond the end. Later reads would get zeros for missing ones."""
+        """Read, and correct fsspec's list of cached blocks: it counts failed ones, for which later reads would get zeros."""
         left = max(self.size - self.loc, 0)
         length = left if length is None or length < 0 else min(length, left)
         blocks = getattr(self.cache, "blocks", None)
@@ -119,7 +119,7 @@ class BlockReader(AbstractBufferedFile):  # type: ignore[misc]  # fsspec has no 
 
 class _RawDraft(RawFile):
     def close(self) -> None:
-        """The handle stays open, or the file would end. Its data is stored now, so that a commit has only names to give."""
+        """Store the data, so that a commit has only names to give. The handle stays open, or the file would end."""
         if not self.closed:
             io.RawIOBase.close(self)
             if self._inner.is_attached and not self._inner.closed and may_wait():

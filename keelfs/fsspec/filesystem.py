@@ -70,7 +70,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     protocol = "keel"
 
     def __init__(self, *, asynchronous: bool = False, batch_size: int = _WIDTH, **options: Any) -> None:
-        """Libraries pass options of their own, so unknown ones are ignored. Raises ValueError for a misspelled one."""
+        """Ignore unknown options, since libraries pass their own. Raises ValueError for a misspelled one."""
         super().__init__(asynchronous=asynchronous, batch_size=batch_size)
         known = Options.__annotations__.keys()
         for name in options.keys() - known:
@@ -82,12 +82,12 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Of this process; fsspec's own property refuses to work after a fork."""
+        """The event loop of this process. fsspec's own property refuses to work after a fork."""
         return cast("asyncio.AbstractEventLoop", get_loop())
 
     @property
     def _intrans(self) -> bool:
-        """A forked child is not in its parent's transaction, which would never commit its files."""
+        """Whether this process is in a transaction. A forked child is not: its parent would never commit its files."""
         return self._transacting == os.getpid()
 
     @_intrans.setter
@@ -96,7 +96,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        """The host stays in the path. So a library can put `keel://` back, and one instance serves all clusters."""
+        """Remove `keel://`, but keep the host, so that a library can put it back and one instance serves all clusters."""
         if isinstance(path, list):
             return list(map(cls._strip_protocol, path))
         path = re.sub(r"^([^/]+/[^/@]+)@(?=[^/])", r"\1/.snapshots/", stringify_path(path).removeprefix(SCHEME))
@@ -121,7 +121,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             return _info_of(self._strip_protocol(path), await volume.stat(inner) if is_link else found, is_link)
 
     async def _type(self, path: str) -> str:
-        """fsspec's own tests would answer "no" to a refused grant or a lost server."""
+        """The type at a path, or "". fsspec's own tests would also answer "no" to a refused grant or a lost server."""
         try:
             return str((await self._info(path))["type"])
         except _MISSING:
@@ -158,7 +158,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         return found if detail else [one["name"] for one in found]
 
     async def _entries(self, path: str, prefix: str = "") -> list[Info]:
-        """A link to a file counts as that file. Other links have the type `link`, so that no search runs in circles."""
+        """List a directory. A link to a file counts as that file; others have the type `link`, so no search loops."""
         async with self._at(path) as (volume, inner):
             entries = await volume.scandir(inner, prefix=prefix)
             found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in entries]
@@ -174,7 +174,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, prefix: str = "", **_: Any
     ) -> Any:
-        """Lists directories in parallel, and raises their errors. `prefix`: of the names in `path`."""
+        """List a tree's directories in parallel, and raise their errors. `prefix`: of the names in `path`."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         path, depth = self._strip_protocol(path), 0
@@ -239,7 +239,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
     async def _cat_ranges(
         self, paths: list[str], starts: Limits, ends: Limits, max_gap: int | None = None, on_error: str = "return", **_: Any
     ) -> list[bytes | OSError]:
-        """Each file is opened once, and all ranges are read in parallel. `max_gap` is not needed: they share blocks."""
+        """Read all ranges in parallel, opening each file once. `max_gap` is not needed: the ranges share blocks."""
         limits = (side if isinstance(side, Iterable) else [side] * len(paths) for side in (starts, ends))
         ranges = list(zip(self._strip_protocol(paths), *limits, strict=True))
         by_top: dict[Top, list[int]] = defaultdict(list)
@@ -375,7 +375,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     callback.relative_update(await file.write(data))
 
     async def _cp_file(self, path1: str, path2: str, plan: list[_Move] | None = None, **options: Any) -> None:
-        """With a `plan`, it only adds the pair to it."""
+        """Copy a file or create a directory. With a `plan`, only add the pair to it."""
         transaction, info = self._bound(options)["transaction"], await self._info(path1)
         if plan is not None:
             plan.append(_Move(info["name"], self._strip_protocol(path2), info))
@@ -421,7 +421,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await volume.remove(inner)
 
     async def _rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
-        """With `maxdepth`, directories that have deeper entries stay."""
+        """Remove files or trees. With `maxdepth`, directories that have deeper entries stay."""
         levels: dict[int, list[str]] = defaultdict(list)
         for one in await self._expand_path(path, recursive and maxdepth is not None, maxdepth) if path else ():
             levels[one.count("/")].append(one)
@@ -442,7 +442,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
             await for_each(levels[depth], remove, _WIDTH)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
-        """One file or tree within a grant is renamed atomically. Anything else is copied and then removed."""
+        """Move files. One file or tree within a grant is renamed atomically; anything else is copied and then removed."""
         is_one = isinstance(path1, str) and isinstance(path2, str) and not path1.endswith("/")
         if is_one and maxdepth is None and not runner().call(partial(self._is_pattern, path1)):
             into = path2.endswith("/") or self.isdir(path2)
@@ -463,7 +463,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         runner().call(partial(self._remove_moved, plan, has_all=maxdepth is None))
 
     async def _remove_moved(self, plan: list[_Move], *, has_all: bool) -> None:
-        """`has_all`: a directory that is not empty afterwards is an error, unless it holds a target."""
+        """Remove a move's sources. With `has_all`, a directory that is left non-empty and holds no target is an error."""
         # The copies become durable first. They may have another connection or volume, so a crash could lose both.
         for volume in {(await self._volumes.top(one.target, changes=True)).volume for one in plan}:
             with OsErrors(volume.url):
@@ -480,7 +480,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
                     await volume.rmdir(inner)
 
     async def _rename(self, path1: str, path2: str) -> bool:
-        """False if the paths have different connections or volumes."""
+        """Rename atomically. False if the paths have different connections or volumes."""
         top = await self._volumes.top(path2, changes=True)
         async with self._at(path1, changes=True) as (volume, inner):
             if volume is not top.volume:
@@ -511,7 +511,7 @@ def _check(plan: list[_Move]) -> None:
 
 
 def _info_of(path: str, found: os.stat_result, is_link: bool) -> Info:
-    """Hugging Face datasets keeps its copy of a file for as long as `etag` stays the same."""
+    """A file's details for fsspec. Hugging Face datasets keeps its copy for as long as `etag` stays the same."""
     return {
         "name": path,
         "size": found.st_size,
@@ -539,7 +539,7 @@ def _must_stay(target: Any, directory: str) -> bool:
 
 @contextlib.contextmanager
 def _local_file(target: Any) -> Iterator[IO[bytes]]:
-    """A new file appears whole or not at all: `simplecache::` takes any file that exists for a complete copy."""
+    """Open a download's target. A new file appears whole or not at all: `simplecache::` takes any file for complete."""
     if isfilelike(target):
         yield target
         return

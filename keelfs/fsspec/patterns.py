@@ -63,7 +63,7 @@ async def matches(
 
 
 async def expand(names: GlobSource, paths: list[str], recursive: bool, maxdepth: int | None) -> list[str]:
-    """Raises FileNotFoundError if there is nothing."""
+    """Expand patterns and trees into sorted paths. Raises FileNotFoundError if there is nothing."""
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
     found: set[str] = set()

@@ -47,7 +47,7 @@ class TensorFile:
     """An open safetensors file. Threads may share it. Methods raise OSError, and ValueError for a damaged file."""
 
     def __init__(self, url: str, framework: str, **options: Any) -> None:
-        """`framework`: "numpy" or "pt". `options`: of KeelFileSystem. Reads only the header."""
+        """Open a file and read only its header. `framework`: "numpy" or "pt". `options`: of KeelFileSystem."""
         if framework not in _MODULES:
             raise ValueError(f"the framework {framework!r} is not supported; use 'numpy' or 'pt'")
         self._module = importlib.import_module(_MODULES[framework])

@@ -36,7 +36,7 @@ class Top(NamedTuple):
 
 
 class Volumes:
-    """Safe in threads, on any event loop, and after a fork."""
+    """The open volumes for one set of options. Safe in threads, on any event loop, and after a fork."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -54,7 +54,7 @@ class Volumes:
             raise with_urls(error, top) from None
 
     async def top(self, path: str, *, changes: bool = False) -> Top:
-        """`changes`: below a read-only grant, look for another one. Raises OSError, or ValueError if the path has no volume."""
+        """The Top that covers a path; for `changes`, a writable one if any. Raises OSError, or ValueError without a volume."""
         top = self._known(path)
         return top if top is not None and (top.read_write or not changes) else await self._find(path)
 
@@ -87,7 +87,7 @@ class Volumes:
 
     @on_loop
     async def close(self) -> None:
-        """The next call connects again. Raises OSError if data was lost."""
+        """Close all volumes; the next call connects again. Raises OSError if data was lost."""
         tops, self._tops, self._asked = self._tops, {}, Recent(_ASKED_MAX)
         await asyncio.gather(*(top.volume.close() for top in tops.values()))
 

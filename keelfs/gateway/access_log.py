@@ -61,7 +61,7 @@ class AccessLog:
     """Appends to the file with this path. After that has been renamed or removed, it starts a new one."""
 
     def __init__(self, path: str, clock: Callable[[], float] = time.time) -> None:
-        """Raises ClientError."""
+        """Open the log, and start its thread. Raises ClientError."""
         self._path = path
         self._clock = clock
         try:
@@ -80,7 +80,7 @@ class AccessLog:
         return self._not_queued + self._not_written
 
     def add(self, exchange: Exchange) -> None:
-        """Never waits."""
+        """Queue a line for the log, or drop it if too many wait. Never blocks."""
         if self._lines.qsize() < WAITING_LINES_MAX:
             self._lines.put(line_of(exchange, self._clock()))
         else:

@@ -20,7 +20,7 @@ _FILES: Final = ("tls_cert", "tls_key", "token_file")
 
 @dataclass(frozen=True, slots=True)
 class AccessKey:
-    """Without a certificate or a token, the key acts with the gateway's own identity."""
+    """An access key of the gateway. Without a certificate or a token, it acts with the gateway's own identity."""
 
     name: str
     secret: str = field(repr=False)
@@ -35,7 +35,7 @@ _SETTINGS: Final = [one.name for one in fields(AccessKey)][1:]
 
 
 def read_keys(path: Path) -> dict[str, AccessKey]:
-    """Raises ClientError, which shows no secret."""
+    """Read the file of access keys. Raises ClientError, which shows no secret."""
     try:
         with path.open("rb") as file:
             if path.stat().st_mode & (stat.S_IRWXO | stat.S_IWGRP):

@@ -49,7 +49,7 @@ class ObjectRecord:
 
 
 def parts_of(sizes: Iterable[int]) -> Parts:
-    """None are kept if their sizes change too often."""
+    """The sizes of an upload's parts as runs of equal ones; empty if they change too often."""
     runs = tuple((size, len(list(run))) for size, run in groupby(sizes))
     return runs if len(runs) <= _RUNS_MAX else ()
 
@@ -66,14 +66,14 @@ def is_value(text: str) -> bool:
 
 
 def derived_etag(attr: Attr) -> str:
-    """It looks like that of a multipart upload, so that no client takes it for the MD5 of the contents. A restored cluster
-    uses versions again, so it includes the modification time."""
+    """An ETag derived from the file's version and, as a restored cluster uses versions again, its modification time. It looks
+    like that of a multipart upload, so that no client takes it for the MD5 of the contents."""
     marks = f"{attr.ino} {data_version_of(attr)} {attr.fields.mtime_s} {attr.fields.mtime_nsec}"
     return hashlib.sha256(marks.encode()).hexdigest()[:32] + "-1"
 
 
 def decode(value: bytes, attr: Attr) -> ObjectRecord:
-    """Accepts any value: the file's owner can set the attribute through a mount."""
+    """Decode an object's record. Accepts any value: the file's owner can set the attribute through a mount."""
     try:
         fields = json.loads(value or b"0")
         headers = {name: text for name, text in fields["headers"].items() if _NAME.fullmatch(name) and is_value(text)}

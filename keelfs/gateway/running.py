@@ -54,7 +54,7 @@ class GatewayConfig:
 
 
 def _access(key: AccessKey, own: Config) -> ConnectionSecurity:
-    """The gateway's own certificate or token serves only a key that has neither."""
+    """The credentials of an access key: its certificate or token, or the gateway's own if it has neither."""
     if not (key.tls_cert or key.token_file):
         return own.access
     files = settings().tls_files(own.url.addresses)
@@ -92,7 +92,7 @@ def _assemble(protocol: str, keys: Path, own: Config) -> tuple[ASGIApp, Tenants[
 
 
 async def run(config: GatewayConfig, listening: socket.socket, ready: Callable[[], None]) -> None:
-    """Until SIGTERM or Ctrl-C. Raises ClientError."""
+    """Serve until SIGTERM or Ctrl-C. Raises ClientError."""
     try:
         own = replace(config_of(config.url, {}), transient=True)
     except (ValueError, OSError) as error:

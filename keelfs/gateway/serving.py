@@ -44,13 +44,13 @@ class _Parser(h11.Connection):
         return event
 
     def send(self, event: h11.Event) -> Any:
-        """h11 would copy each piece of a body."""
+        """Serialize an event without the copy that h11 would make of each piece of a body."""
         parts = self.send_with_data_passthrough(event)
         return None if parts is None else parts[0] if len(parts) == 1 else b"".join(parts)
 
 
 class _Connection(H11Protocol):
-    """uvicorn by itself would wait forever for a request, and for a client that does not read."""
+    """A connection with timeouts. uvicorn would wait forever for a request, and for a client that does not read."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -110,7 +110,7 @@ def is_gone(scope: Scope) -> bool:
 
 
 def abort_connection(scope: Scope) -> None:
-    """After an error within a body, only the end of the connection can tell the client."""
+    """Abort a request's connection. After an error within a body, nothing else can tell the client."""
     scope["state"]["transport"].abort()
 
 
@@ -125,7 +125,7 @@ async def begin(send: Send, status: int, headers: Iterable[tuple[str, str]]) -> 
 
 
 def _guarded(app: ASGIApp) -> ASGIApp:
-    """`receive` raises FsError (ECONNRESET) if a body breaks off, so that nobody takes a part for the whole."""
+    """Wrap an app so that `receive` raises FsError (ECONNRESET) if a body breaks off: a part must not pass for the whole."""
 
     async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
         names = {name for name, _ in scope["headers"]}
@@ -174,7 +174,7 @@ def _guarded(app: ASGIApp) -> ASGIApp:
 def configure(
     app: ASGIApp, cert: Path | None, key: Path | None, observing: Callable[[ASGIApp], ASGIApp] = lambda app: app
 ) -> uvicorn.Config:
-    """With a certificate, for HTTPS. `observing` also sees the requests that never reach `app`. Raises ClientError."""
+    """Configure uvicorn, for HTTPS if given a certificate. `observing` also sees refused requests. Raises ClientError."""
     descriptor_limit.raised(CONNECTIONS_MAX)
     config = http_config(observing(_guarded(app)), _Connection, cert, key, stop_s=STOP_S + 2)
     config.timeout_keep_alive = int(SILENCE_S)

@@ -42,7 +42,7 @@ State = TypeVar("State", bound=Expiring)
 
 
 class KeyTenant(Generic[State]):
-    """`State`: what a protocol keeps for one key."""
+    """The connection of one access key. `State` is what a protocol keeps for it."""
 
     def __init__(self, key: AccessKey, connect: Connect, state_of: Callable[[Tree], State]) -> None:
         self.key = key
@@ -61,7 +61,7 @@ class KeyTenant(Generic[State]):
 
     @contextlib.contextmanager
     def admitted(self) -> Iterator[None]:
-        """Counts a request. EBUSY if the key has too many."""
+        """Count a request while it runs. EBUSY if the key has too many."""
         if self._requests >= REQUESTS_MAX:
             raise FsError(errno.EBUSY, f"this access key has {REQUESTS_MAX} requests under way")
         self._requests += 1
@@ -71,7 +71,7 @@ class KeyTenant(Generic[State]):
             self._requests -= 1
 
     async def connected(self) -> tuple[Tree, State]:
-        """Raises FsError: EACCES if the cluster refuses the key's identity, else ENOTCONN. Only the log has the reason."""
+        """The key's connection. Raises FsError: EACCES if its identity is refused, else ENOTCONN; only the log says why."""
         if self._connection is None:
             await self.connect()
         if self._connection is not None:
@@ -100,7 +100,7 @@ class KeyTenant(Generic[State]):
         return self._cut_off_s > CUT_OFF_S
 
     async def close(self) -> None:
-        """Requests under way fail."""
+        """Close the connection for good. Requests under way fail."""
         async with self._connecting:
             self._is_closed, self._connection = True, None
             await self._stack.aclose()
@@ -108,7 +108,7 @@ class KeyTenant(Generic[State]):
 
 class Tenants(Generic[State]):
     def __init__(self, path: Path, connect: Connect, state_of: Callable[[Tree], State]) -> None:
-        """Raises ClientError if the file cannot be used."""
+        """Read the file of access keys. Raises ClientError if it cannot be used."""
         self._path, self._connect, self._state_of = path, connect, state_of
         self._tenants: dict[str, KeyTenant[State]] = {}
         self._closing = BackgroundTasks()
@@ -123,7 +123,7 @@ class Tenants(Generic[State]):
         return list(self._tenants.values())
 
     async def start(self) -> None:
-        """Raises ClientError if no key works: then the fault is not with one key."""
+        """Connect all keys. Raises ClientError if none works: then the fault is not with one key."""
         tenants = self.all()
         await asyncio.gather(*(one.connect() for one in tenants))
         failures = [one.failure for one in tenants if one.failure is not None]
@@ -131,7 +131,7 @@ class Tenants(Generic[State]):
             raise failures[0]
 
     async def run(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """Until it is cancelled."""
+        """Follow the file of access keys and look after the tenants, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             try:
@@ -146,14 +146,13 @@ class Tenants(Generic[State]):
                 self._tenants[key.name] = KeyTenant(key, self._connect, self._state_of)
 
     async def _read_again(self) -> None:
-        """A change counts when it has been read twice. A file that is being written can be valid, but lack keys or the lines
-        that restrict one."""
+        """Read the keys, and apply them if two reads agree. A file that is being written can be valid, but incomplete."""
         before, self._last_read = self._last_read, await asyncio.to_thread(read_keys, self._path)
         if self._last_read == before:
             self._follow(before)
 
     def _follow(self, keys: dict[str, AccessKey]) -> None:
-        """A key whose secret alone has changed keeps its connection and its uploads."""
+        """Add and remove tenants to match these keys. One whose secret alone has changed keeps its connection and uploads."""
         for name, tenant in list(self._tenants.items()):
             if name in keys and dataclasses.replace(tenant.key, secret=keys[name].secret) == keys[name]:
                 tenant.key = keys[name]

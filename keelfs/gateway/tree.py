@@ -72,7 +72,7 @@ class GatewayFile(FileHandle):
         self.size = size_of(attr)
 
     async def read_exactly(self, offset: int, size: int) -> Sequence[Buffer]:
-        """Views of the client's memory. ESTALE if a mount has changed the contents."""
+        """Read a range as views of the client's memory. ESTALE if a mount has changed the contents."""
         data = await self.read_once(offset, size)
         await self._require_unchanged()
         if sum(map(len, data)) != size:
@@ -80,7 +80,7 @@ class GatewayFile(FileHandle):
         return data
 
     async def pieces(self, start: int, stop: int) -> AsyncIterator[Buffer]:
-        """They end at multiples of PIECE_BYTES. So most lie in one block, and need no copy."""
+        """Yield a range in pieces that end at multiples of PIECE_BYTES, so that most lie in one block and need no copy."""
         while start < stop:
             end = min(start - start % PIECE_BYTES + PIECE_BYTES, stop)
             yield joined(await self.read_exactly(start, end - start))
@@ -112,7 +112,7 @@ class GatewayFile(FileHandle):
         self.attr = await self.getattr()
 
     async def lock(self) -> None:
-        """EAGAIN if it is locked. The lock is on the last possible byte, where it hinders few programs."""
+        """Lock the file's last possible byte, where the lock hinders few programs. EAGAIN if it is locked."""
         wanted = LockRange(self.fh, LOCK_RECORD, fcntl.F_WRLCK, LAST, LAST, 0)
         await result_of(self.files.locks.setlk(self.ino, self.fh, wanted, wait=False))
 
@@ -140,7 +140,7 @@ class Tree:
     # reading
 
     async def find(self, names: Names) -> Attr | None:
-        """Each request begins with this."""
+        """The attributes at a path, or None. Each request begins with this, so it also checks the lease and the grant."""
         self._files.check_lease()
         if self._terms != self._meta.terms:  # the grant may name another user now
             self._terms, self._paths = self._meta.terms, PathResolver(self._client)
@@ -160,7 +160,7 @@ class Tree:
         return await result_of(self._files.names.lookup(parent.ino, name, self._caller))
 
     async def names(self, directory: Attr) -> NameOrder:
-        """For `first`."""
+        """A directory's names in order, to pass to `first`."""
         await self._paths.require(directory, os.R_OK)
         return NameOrder(self._paths, directory.ino)
 
@@ -214,7 +214,7 @@ class Tree:
             raise
 
     async def open_path(self, names: Names) -> GatewayFile | None:
-        """None unless it is a file. Looks again if the file is replaced meanwhile."""
+        """Open the file at a path; None unless it is a file. Looks again if the file is replaced meanwhile."""
         attempts = Attempts()
         while True:
             await attempts.wait()
@@ -223,7 +223,7 @@ class Tree:
                 return None if found is None or is_directory(found) else await self.open(found)
 
     async def attribute(self, attr: Attr, name: bytes) -> bytes:
-        """Empty if it is missing or may not be read."""
+        """The value of an extended attribute; empty if it is missing or may not be read."""
         if not lacks_xattrs(attr):
             with ignoring(errno.ENODATA, errno.EACCES, *GONE):
                 return await result_of(self._files.attributes.getxattr(attr.ino, name, self._caller))
@@ -349,7 +349,7 @@ class Attempts:
         self._waited_s = self._next_s = 0.0
 
     async def wait(self) -> None:
-        """Returns at once the first time. EAGAIN after LOCK_WAIT_S."""
+        """Pause before the next attempt, but not before the first. EAGAIN after LOCK_WAIT_S."""
         if self._waited_s > LOCK_WAIT_S:
             raise FsError(errno.EAGAIN, "the file is locked, or others keep changing it")
         if self._next_s:

@@ -11,7 +11,7 @@ NAMESPACE_MAX: Final = 256  # a parser copies the namespace into each name
 
 
 def require_within_limits(xml: bytes | str) -> None:
-    """Raises ValueError."""
+    """Raise ValueError if XML is malformed, has a DOCTYPE, or exceeds the limits on nodes, depth and namespaces."""
     nodes = depth = 0
 
     def start(_: str, attributes: dict[str, str]) -> None:

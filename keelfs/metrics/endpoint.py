@@ -74,7 +74,7 @@ async def serving(
 
 @contextlib.asynccontextmanager
 async def serving_in_client(address: str, metrics: Sequence[MetricGroup[Source, Any]], source: Source) -> AsyncIterator[None]:
-    """The same for any other process, which is ready while it serves. Without an address, nothing. Raises ClientError."""
+    """Serve the metrics of a process other than a server, if there is an address. Raises ClientError."""
     try:
         async with serving(address, metrics, source) if address else contextlib.nullcontext():
             yield
@@ -121,7 +121,7 @@ class _Scrape(asyncio.Protocol):
             self._transport.close()
 
     def eof_received(self) -> bool:
-        """A client may close its side after the request."""
+        """Keep the connection open for the answer: a client may close its side after the request."""
         return self._answering is not None
 
     def connection_lost(self, exc: Exception | None) -> None:

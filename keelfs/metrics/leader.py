@@ -70,7 +70,7 @@ async def _leader(server: Server) -> _Leader | None:
 
 
 def _recalls(it: _Leader) -> int | None:
-    """When a leadership ends, its recalls are added to the earlier ones."""
+    """The recalls of all leaderships so far. None once this one has ended, when its own join the earlier ones."""
     return it.resources.totals.earlier_recalls + it.state.leases.recalled if not it.state.has_ended else None
 
 
@@ -198,7 +198,7 @@ def _figures(server: Server, volume: Volume) -> dict[str, float]:
 
 
 def _backups(server: Server) -> admin_pb2.BackupStatus | None:
-    """None at a mirror, whose source makes them."""
+    """The status of the backups at a leader. None at a mirror, whose source makes them."""
     state = server.leader_state
     return backup_admin.status_of(server.resources, state) if state is not None and state.owns_data() else None
 

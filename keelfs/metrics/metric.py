@@ -13,7 +13,7 @@ Kind: TypeAlias = Literal["gauge", "counter", "histogram"]
 
 
 class Histogram(Protocol):
-    """In the buckets of protos/latency.py, not cumulative."""
+    """Counts in the buckets of protos/latency.py, not cumulative."""
 
     @property
     def counts(self) -> Sequence[int]: ...

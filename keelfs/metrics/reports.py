@@ -23,7 +23,7 @@ _GAUGES: Final = ("dirty_bytes", "journal_changes", "requests_waiting", "cache_b
 
 
 def _from_zero(counters: Mapping[str, int], names: Iterable[str]) -> dict[str, int]:
-    """Prometheus' increase() misses the first event of a series that does not exist before it."""
+    """The counters, with 0 for missing ones. Prometheus' increase() misses the first event of a new series."""
     return {name: counters.get(name, 0) for name in names}
 
 

@@ -97,7 +97,7 @@ class Spans:
         self._second = self._made = 0
 
     async def take(self, batch: OperationBatch) -> None:
-        """If there are too many, the slowest ones are traced."""
+        """Trace the finished operations of a batch; only the slowest if there are too many."""
         if (second := int(self._clock())) != self._second:
             self._second, self._made = second, 0
         ended = sorted((one for one in batch.operations if one.result != "waiting"), key=lambda one: -one.duration_s)

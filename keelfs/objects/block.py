@@ -164,8 +164,8 @@ def encode(
     data_key: bytes | None = None,
     backing: memoryview | None = None,
 ) -> memoryview:
-    """The object. Each call with a key gives other bytes. `backing`: a buffer that begins with the payload, and has space for a
-    trailer after it. A plain object is then made there, without a copy."""
+    """Encode a payload as an object. Each call with a key gives other bytes. `backing`: a buffer that begins with the payload,
+    and has space for a trailer after it. A plain object is then made there, without a copy."""
     size = len(payload)
     if size != block.size:
         raise ValueError(f"{block} has a payload of {size} bytes")
@@ -312,7 +312,7 @@ def verify_by_hashes(trailer: Trailer, hashes: bytes, first: int, count: int, da
 
 
 def _check_run(trailer: Trailer, first: int, count: int, stored: memoryview) -> None:
-    """One pass checks all segments, because each call gives up the interpreter lock and has to wait for it again."""
+    """Check the segments' CRCs in one pass, because each call gives up the interpreter lock and must wait for it again."""
     starts, crcs = trailer.starts, trailer.crcs
     expected, end = crcs[first], min(first + count, len(crcs))
     if end > first + 1:
@@ -384,7 +384,7 @@ def _parse(tail: Buffer, block: BlockId) -> Trailer:
 
 
 def _footer(tail: Buffer, size: int) -> _Footer:
-    """That of a payload of `size` bytes."""
+    """Parse and check the footer of an object with a payload of `size` bytes."""
     if len(tail) < FOOTER.size:
         raise BlockCorrupt(f"the trailer is {len(tail)} bytes long, not {trailer_bytes(size)}")
     magic, version, flags, segment_log2, hash_kind, stored, raw, crc = FOOTER.unpack_from(tail, len(tail) - FOOTER.size)

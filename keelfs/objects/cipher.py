@@ -25,7 +25,7 @@ def wrap(outer: bytes, key: bytes) -> bytes:
 
 
 def unwrap(outer: bytes, wrapped: bytes) -> bytes | None:
-    """None if `wrapped` was changed, or made with another key."""
+    """Unwrap a key; None if `wrapped` was changed, or made with another key."""
     from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 
     try:
@@ -49,11 +49,11 @@ class Cipher:
         self._context = context
 
     def encrypt(self, number: int, data: bytes | memoryview) -> bytes:
-        """The result is TAG_BYTES longer."""
+        """Encrypt data under this number. The result is TAG_BYTES longer."""
         return self._aead.encrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
 
     def decrypt(self, number: int, data: bytes | memoryview) -> bytes | None:
-        """None unless this key has encrypted exactly these bytes, with this number and context."""
+        """Decrypt data; None unless this key has encrypted exactly these bytes, with this number and context."""
         try:
             return self._aead.decrypt(number.to_bytes(_NONCE_BYTES, "little"), data, self._context)
         except self._invalid:

@@ -25,8 +25,8 @@ class VerifiedSegments(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Codec:
-    """A mount updates the fields when the volume's settings change. Any thread may call the methods. They raise BlockCorrupt,
-    or FsError with ENOKEY if this process lacks the block's key."""
+    """Encodes and decodes a volume's blocks. A mount updates the fields when the volume's settings change. Any thread may call
+    the methods. They raise BlockCorrupt, or FsError with ENOKEY if this process lacks the block's key."""
 
     compression: Compression | None = None  # of new objects; None if the volume never had any
     data_key: Callable[[BlockId], bytes | None] | None = None  # of an encrypted volume; returns None for its plain blocks
@@ -35,7 +35,7 @@ class Codec:
 
     @property
     def is_encrypted(self) -> bool:
-        """If so, no payload may be written to a disk."""
+        """Whether the volume is encrypted. If so, no payload may be written to a disk."""
         return self.data_key is not None
 
     def is_plain(self, block_id: BlockId) -> bool:
@@ -43,7 +43,7 @@ class Codec:
         return self.key_of(block_id) is None
 
     def encode(self, payload: Buffer, block_id: BlockId, backing: memoryview | None = None) -> memoryview:
-        """The object. `backing`: see block.encode."""
+        """Encode a payload as an object. `backing`: see block.encode."""
         key = self.key_of(block_id)
         if key is None and self.is_encrypted:
             raise FsError(errno.ENOKEY, f"slice {block_id.slice} is older than the volume's encryption; mount the volume again")

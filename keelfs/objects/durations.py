@@ -20,7 +20,7 @@ def message(durations: Durations) -> report_pb2.Latency:
 
 
 def messages(histograms: Mapping[str, Durations]) -> dict[str, report_pb2.Latency]:
-    """Without the empty ones."""
+    """Convert the histograms that are not empty to messages."""
     return {name: message(one) for name, one in histograms.items() if any(one.counts)}
 
 
@@ -34,7 +34,7 @@ class Waits:
         self._busy_before_s = 0.0
 
     def begin(self) -> object:
-        """Returns the argument for `end`."""
+        """Start to time a wait, and return the argument for `end`."""
         token, now_s = object(), self._clock()
         if not self._began_s:
             self._busy_since_s = now_s

@@ -20,8 +20,8 @@ _NEVER: Final = 1 << ORIGIN_SHIFT
 
 @dataclass(frozen=True, slots=True)
 class DataKey:
-    """`first`: the first slice with this key, by the uuid of the volume that wrote it. A volume that is not listed was loaded
-    from a dump later, and has used the key from the start. The metadata service replaces None with its next slice number."""
+    """A wrapped data key. `first`: its first slice, by the uuid of the volume that wrote it; the metadata service replaces None
+    with its next slice number. A volume that is not listed was loaded from a dump later, and has always used the key."""
 
     id: str
     wrapped: bytes
@@ -30,7 +30,7 @@ class DataKey:
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """`serial` counts the changes, so that of two concurrent ones only one takes effect. `key_id`: of the volume key."""
+    """A volume's encryption. `serial` lets only one of two concurrent changes take effect. `key_id`: of the volume key."""
 
     serial: int = 0
     key_id: str = ""
@@ -38,7 +38,7 @@ class Encryption:
 
     @classmethod
     def parse(cls, found: Any) -> Encryption:
-        """Raises ValueError."""
+        """Parse the `encryption` of a volume's settings. Raises ValueError."""
         try:
             data_keys = tuple(
                 DataKey(str(one["id"]), bytes.fromhex(one["wrapped"]), {uuid: int(at) for uuid, at in one["first"].items()})
@@ -51,7 +51,7 @@ class Encryption:
             raise ValueError("a field is missing or has a wrong type") from error
 
     def describe(self) -> dict[str, object]:
-        """As in the volume's settings."""
+        """The JSON object for the volume's settings."""
         data_keys = [{"id": one.id, "wrapped": one.wrapped.hex(), "first": dict(one.first)} for one in self.data_keys]
         return {"serial": self.serial, "key_id": self.key_id, "data_keys": data_keys}
 
@@ -92,6 +92,6 @@ class Encryption:
 
     @classmethod
     def new(cls, volume_key: bytes) -> Encryption:
-        """For a volume that is encrypted from the start."""
+        """The setting for a volume that is encrypted from the start, with one new data key."""
         key = cipher.new_key()
         return cls(1, key_id(volume_key), (DataKey(key_id(key), cipher.wrap(volume_key, key), {}),))

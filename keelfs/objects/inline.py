@@ -25,23 +25,23 @@ EXTRA_BYTES: Final = TAG_BYTES + _FOOTER.size
 
 
 def encrypt(payload: bytes, key_id: str, data_key: bytes) -> bytes:
-    """The result is EXTRA_BYTES longer."""
+    """Encrypt inline data. The result is EXTRA_BYTES longer."""
     footer = _FOOTER.pack(secrets.token_bytes(16), bytes.fromhex(key_id), _MAGIC)
     return _cipher(footer, data_key).encrypt(0, payload) + footer
 
 
 def key_id_of(stored: bytes) -> str:
-    """Empty if the data is plain."""
+    """The ID of the key that has encrypted inline data; empty if it is plain."""
     if len(stored) <= EXTRA_BYTES or not stored.endswith(_MAGIC):
         return ""
     return bytes(_FOOTER.unpack(stored[-_FOOTER.size :])[1]).hex()
 
 
 def decrypt(stored: bytes, data_key: bytes) -> bytes | None:
-    """None if the data was changed."""
+    """Decrypt inline data; None if it was changed."""
     return _cipher(stored[-_FOOTER.size :], data_key).decrypt(0, memoryview(stored)[: -_FOOTER.size])
 
 
 def _cipher(footer: bytes, data_key: bytes) -> Cipher:
-    """The key is derived, because wrapping a random one, as for a block, is slow for so little data."""
+    """The cipher for a footer. Its key is derived: wrapping a random one, as for a block, is slow for so little data."""
     return Cipher(hmac.digest(data_key, footer, "sha256"), b"")

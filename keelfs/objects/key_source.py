@@ -43,7 +43,7 @@ def key_id(key: bytes) -> str:
 
 
 def forbid_core_dumps() -> None:
-    """A core file would hold keys and file data. The limit alone does not stop a program in kernel.core_pattern."""
+    """Disable core dumps, which would hold keys and data. The limit alone does not stop a program in kernel.core_pattern."""
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     ctypes.CDLL(None).prctl(_PR_SET_DUMPABLE, 0, 0, 0, 0)
 
@@ -60,7 +60,7 @@ class KeySource:
         return self.file or ("the output of the key command" if self.command else KEY_VARIABLE)
 
     def read(self) -> list[bytes]:
-        """At least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
+        """Read at least one key. The first is the one to encrypt with. Blocks, and raises KeyUnusable."""
         text = self._of_file() if self.file else self._of_command() if self.command else self.text
         keys = []
         for number, line in enumerate(map(bytes.strip, text[:_TEXT_MAX].splitlines()), 1):
@@ -92,7 +92,7 @@ class KeySource:
             raise KeyUnusable(f"cannot read the key file {self}: {error.strerror}") from error
 
     def _of_command(self) -> bytes:
-        """The command's own messages go to this process's standard error."""
+        """Run the key command, and return its output. Its own messages go to this process's standard error."""
         try:
             done = subprocess.run(
                 ["/bin/sh", "-c", self.command],

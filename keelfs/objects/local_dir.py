@@ -48,7 +48,7 @@ class _Vanished(ObjectStoreError):
 
 
 class LocalDir:
-    """See the module docstring. Thread-safe."""
+    """An object store in a local directory. Thread-safe."""
 
     def __init__(self, root: Path, *, create: bool = True) -> None:
         self._root = os.fspath(root)
@@ -130,7 +130,7 @@ class LocalDir:
         return self._walk("", prefix, after, unfinished=False)
 
     def unfinished(self, prefix: str) -> Iterator[ObjectInfo]:
-        """See Unfinished in object_store.py: temporary files."""
+        """List the temporary files of unfinished uploads (see Unfinished in object_store.py)."""
         self._require_root()
         return self._walk("", prefix, "", unfinished=True)
 
@@ -138,7 +138,7 @@ class LocalDir:
         probe(self, reading)
 
     def close(self) -> None:
-        """Nothing to do."""
+        """Do nothing: there is nothing to release."""
 
     # directories
 

@@ -141,7 +141,7 @@ class Unfinished(Protocol):
 @runtime_checkable
 class Seekable(Protocol):
     def list_after(self, prefix: str, after: str) -> Iterator[ObjectInfo]:
-        """As `list`, for the keys that are greater than `after`."""
+        """List the objects as `list` does, but only keys that are greater than `after`."""
 
 
 @runtime_checkable
@@ -179,7 +179,7 @@ def once(call: Callable[[], T]) -> T:
 
 
 def probe(store: ObjectStore, reading: str) -> None:
-    """`ObjectStore.probe`, made of the other calls."""
+    """Implement `ObjectStore.probe` with the store's other calls."""
     if reading:
         with contextlib.suppress(ObjectMissing):
             store.size(reading)

@@ -93,12 +93,12 @@ def read(store: ObjectStore, prefix: str) -> Owner | None:
 
 
 def write(store: ObjectStore, prefix: str, owner: Owner) -> None:
-    """Raises ObjectStoreError."""
+    """Write the ownership record. Raises ObjectStoreError."""
     store.put(record_key(prefix), [json.dumps(asdict(owner), sort_keys=True).encode()])
 
 
 def require(store: ObjectStore, prefix: str, owner_id: OwnerId) -> None:
-    """Raises NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
+    """Raise NotOwner if the objects belong to another volume, and ObjectStoreError if the record cannot be read."""
     owner = _confirmed(store, prefix, owner_id)
     if owner is not None and not owner.has_id(owner_id):
         raise NotOwner(prefix, owner)
@@ -111,8 +111,8 @@ def owners(store: ObjectStore, prefixes: list[str], owner_id: OwnerId) -> list[S
 
 
 def _confirmed(store: ObjectStore, prefix: str, owner_id: OwnerId) -> Owner | None:
-    """Like `read`. The record has no checksum, and one damaged answer must not stop all writes. So a foreign owner counts only
-    if a second read finds the same."""
+    """Read the owner, and confirm a foreign one by a second read. The record has no checksum, and one damaged answer must not
+    stop all writes."""
     owner = read(store, prefix)
     if owner is not None and not owner.has_id(owner_id) and read(store, prefix) != owner:
         raise ObjectStoreError(f"two reads of {record_key(prefix)} in {store.url} differ; try again", transient=True)

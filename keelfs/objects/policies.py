@@ -51,7 +51,7 @@ _Json = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class PolicyFinding:
-    """`text`: what is wrong, and what to set. `is_unknown`: it only says what could not be checked."""
+    """A finding about a bucket. `text`: what is wrong, and what to set. `is_unknown`: it could not be checked."""
 
     is_fatal: bool
     text: str
@@ -66,8 +66,8 @@ def check(url: str, keys: Keys = (), *, prefixes: Collection[str] = (), limit_s:
 
 
 def require(url: str, prefixes: Collection[str], say: Callable[[str], None], keys: Keys = (), *, unknown: bool = True) -> None:
-    """As `check`, for a store that is about to get objects: if the rules are unknown, it uploads probes below `prefixes`. Says
-    the warnings, and with `unknown` also what it could not check. Raises ClientError for a fatal finding."""
+    """Check the policies of a store that is about to get objects, with probes below `prefixes` if the rules are unknown. Say
+    the warnings, and with `unknown` also what could not be checked. Raises ClientError for a fatal finding."""
     found = _findings(url, keys, prefixes, LIMIT_S, writes=True)
     if fatal := [one.text for one in found if one.is_fatal]:
         raise ClientError("\n".join(fatal))
@@ -188,7 +188,7 @@ class _Survey:
         return next((one.key for one in islice(self._store.list(prefix), _LISTED_MAX) if _OF_KEELFS.match(one.key)), "")
 
     def _announced_expiry(self, *, writes: bool) -> Iterator[PolicyFinding]:
-        """Needs no permission but those for objects."""
+        """Yield a finding if the store announces that it will expire objects. Needs only the permissions for objects."""
         folders = [f"{prefix}/chunks/" for prefix in self._prefixes[:_SAMPLES_MAX]] or [""]
         for folder in (*folders, _SHARED[0]):
             if told := (self._expiry_of_probe(folder) if writes else self._expiry_of_first(folder)):
@@ -250,7 +250,7 @@ class _Survey:
                 yield PolicyFinding(False, f'{text}. Remove that grant, or block public access: {{"{switch}": true}}')
 
     def _is_public(self, statement: _Json) -> bool:
-        """As in S3's own rule, only a condition on who asks, or from where, makes a statement private."""
+        """Whether a statement opens the objects to anyone. As in S3, only a condition on the caller makes it private."""
         who, asked = statement.get("Principal"), [key for one in statement.get("Condition", {}).values() for key in one]
         if statement.get("Effect") != "Allow" or any(key.lower().startswith(_OF_CALLER) for key in asked):
             return False
@@ -269,12 +269,12 @@ def _prefix_of(rule: _Json) -> str | None:
 
 
 def _when(action: _Json) -> str:
-    """Empty if the action has no time, as that which removes only delete markers."""
+    """The time of a lifecycle action in words; empty if it has none, as when it removes only delete markers."""
     if "Date" in action:
         return f"from {action['Date']:%Y-%m-%d} on"
     return f"after {counted(action['Days'], 'day', 'days')}" if "Days" in action else ""
 
 
 def _several(value: Any) -> list[Any]:
-    """A policy may have one value in the place of a list."""
+    """A policy's value as a list. A single value may stand in the place of one."""
     return value if isinstance(value, list) else [] if value is None else [value]

@@ -59,7 +59,7 @@ def last_shared(store: ObjectStore, prefix: str) -> int:
 
 
 def last_noted(keys: Iterable[str]) -> int:
-    """The same, from the keys of the notes. A note that cannot be parsed shares everything."""
+    """The highest shared slice number in the keys of the notes. A note that cannot be parsed shares everything."""
     last = 0
     for key in keys:
         if key.endswith(f"/{FOLDER}/{OWNER}"):

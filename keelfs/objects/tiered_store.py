@@ -55,7 +55,7 @@ class UnderlyingStore:
         self.avoid_until_s = 0.0
 
     def store(self) -> ObjectStore:
-        """Raises ObjectStoreError."""
+        """The store, opened at its first use. Raises ObjectStoreError."""
         if self._opened is None:
             with self._lock:
                 if self._opened is None:
@@ -68,8 +68,8 @@ class UnderlyingStore:
 
 
 class TieredStore:
-    """See the module docstring. An ObjectStore, with SecondCopies. `block_of` returns the block that an object
-    must hold, or raises ValueError; it is needed to verify copies. `clock`: monotonic seconds."""
+    """Two stores as one ObjectStore, with SecondCopies. `block_of` returns the block that an object must hold, or raises
+    ValueError; it is needed to verify copies. `clock`: monotonic seconds."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class TieredStore:
         return data
 
     def get_again(self, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        """See SecondCopies."""
+        """Read from the stores in reverse order, and repair the target's copy from the source (see SecondCopies)."""
         data, tier = self._either(key, self._order()[::-1], lambda store: store.get(key, offset, length))
         if tier is self._source:
             self._copy(key, data if not offset and length is None else None, replace=True)
@@ -175,7 +175,7 @@ class TieredStore:
         self._primary.store().delete(keys)
 
     def primary(self) -> ObjectStore:
-        """Raises ObjectStoreError."""
+        """The primary store, opened if necessary. Raises ObjectStoreError."""
         return self._primary.store()
 
     def list(self, prefix: str) -> Iterator[ObjectInfo]:
@@ -183,7 +183,7 @@ class TieredStore:
         return self._primary.store().list(prefix)
 
     def probe(self, reading: str = "") -> None:
-        """Raises only if neither store works."""
+        """Probe both stores, and raise only if neither works."""
         failure: ObjectStoreError | None = None
         for tier in (self._target, self._source):
             try:

@@ -55,7 +55,7 @@ class Receiver(Protocol):
     def frame(self, frame: pb.ServerFrame) -> None: ...
 
     def writable(self) -> None:
-        """`ClientStream.writable` is true again."""
+        """Called when `ClientStream.writable` is true again."""
 
     def ended(self, ended: Disconnected) -> None:
         """Called once, as the last event."""

@@ -318,7 +318,7 @@ _COPIES: Final = {
 
 
 def message_fields(op: type[Any], message: Descriptor) -> dict[str, str]:
-    """For each field of an operation, that of its message. Raises TypeError unless the two have the same fields."""
+    """Map each field of an operation to that of its message. Raises TypeError unless the two have the same fields."""
     known = message.fields_by_name
     names = {name: name if name in known else f"{name}_id" for name in op.__slots__}  # `volume` may be `volume_id`
     if set(names.values()) != set(known):
@@ -364,7 +364,7 @@ _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], op
 
 
 def _change(kind: str) -> ChangeDecoder:
-    """Raises TypeError if nothing would bound the size of the change in the log."""
+    """Build the decoder for a kind of change. Raises TypeError if nothing would bound its size in the log."""
     op, message = operations.OPERATIONS[kind], _MESSAGES[kind]
     check, decode = _BY_HAND.get(kind, (None, None))
     unbounded = [name for name, held in op.__annotations__.items() if held.startswith(("bytes", "str", "tuple"))]
@@ -480,7 +480,7 @@ def encode_result(frame: meta_pb2.ServerFrame, request_id: int, result: ops.Resu
 
 
 def encode_success(response: meta_pb2.Response, result: ops.Result, shift: int) -> None:
-    """`shift`: see encode_attr. Unset fields take no space in the message, so all kinds are handled alike."""
+    """Fill a response from a result, alike for all kinds: unset fields take no space. `shift`: see encode_attr."""
     if result.inode is not None:
         response.attr = encode_attr(result.inode, shift)
     if result.parent is not None:

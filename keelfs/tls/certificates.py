@@ -353,7 +353,7 @@ def load_certificates(path: Path) -> list[x509.Certificate]:
 
 
 def alternative_names(certificate: x509.Certificate) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """(host names and addresses, URIs)."""
+    """The certificate's alternative names: its host names and addresses, and its URIs."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):
@@ -370,7 +370,7 @@ def is_ca(certificate: x509.Certificate) -> bool:
 
 
 def issued_by(certificate: x509.Certificate, issuers: Iterable[x509.Certificate]) -> bool:
-    """True if one of `issuers` signed it."""
+    """Whether one of `issuers` has signed the certificate."""
     for issuer in issuers:
         with contextlib.suppress(ValueError, TypeError, InvalidSignature):
             certificate.verify_directly_issued_by(issuer)
@@ -415,7 +415,7 @@ def certificate_of(key: ec.EllipticCurvePrivateKey, path: Path) -> x509.Certific
 
 
 def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
-    """Raises CertificateError."""
+    """Load an elliptic-curve private key from a PEM file. Raises CertificateError."""
     try:
         key = serialization.load_pem_private_key(read_file(key_path), password=None)
     except (ValueError, TypeError) as error:
@@ -449,7 +449,7 @@ def _require_absent(directory: Path, name: str) -> None:
 
 
 def write_key(path: Path, key: ec.EllipticCurvePrivateKey) -> None:
-    """Raises CertificateError."""
+    """Write a private key to a PEM file that only its owner can read. Raises CertificateError."""
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     write_file(path, pem, 0o600)
 

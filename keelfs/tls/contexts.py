@@ -55,7 +55,7 @@ class TlsFiles:
 
     @classmethod
     def of(cls, directory: str | os.PathLike[str], name: str) -> TlsFiles:
-        """As `keelfs cluster certs` lays them out."""
+        """The files for a name in a directory, as `keelfs cluster certs` lays them out."""
         base = Path(directory)
         return cls(os.fspath(base / f"{CA_NAME}.crt"), os.fspath(base / f"{name}.crt"), os.fspath(base / f"{name}.key"))
 
@@ -70,7 +70,7 @@ class PemBytes:
 
 
 def server_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """For the side that accepts; it asks for the other's certificate. Raises CertificateError."""
+    """The TLS context for the side that accepts, which asks for the other's certificate. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.num_tickets = 0  # no session resumption: a ticket would outlive a renewed certificate
     context.set_alpn_protocols(["h2"])  # gRPC insists; who names no protocol gets none
@@ -92,14 +92,14 @@ def browser_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) 
 
 
 def client_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """For the side that connects. The other's certificate is checked, not its host name. Raises CertificateError."""
+    """The TLS context for the side that connects. It checks the certificate, not the host name. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     return _prepare(context, files, clock)
 
 
 def pem_bytes(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> PemBytes:
-    """For gRPC's credentials; checked as for a context. Raises CertificateError."""
+    """The files' contents for gRPC's credentials, checked as for a context. Raises CertificateError."""
     client_context(files, clock=clock)
     return PemBytes(read_file(Path(files.ca)), read_file(Path(files.cert)), read_file(Path(files.key)))
 
@@ -142,7 +142,7 @@ class Contexts:
     last valid contexts stay in use, and the log says why. Thread-safe."""
 
     def __init__(self, files: TlsFiles, *, clock: Callable[[], float] = time.time) -> None:
-        """Raises CertificateError."""
+        """Load the files. Raises CertificateError."""
         self._files = files
         self._clock = clock
         self._seen = self._signature()
@@ -168,7 +168,7 @@ class Contexts:
         return self._current().client
 
     def accepts(self, certificate: verified.Verified) -> bool:
-        """False if the certificate has expired, or its CA is no longer trusted."""
+        """Whether the certificate is unexpired, and its CA still trusted."""
         return certificate.holds(self.standing().trusted, self._clock())
 
     def pem(self) -> PemBytes:

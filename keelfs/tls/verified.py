@@ -29,7 +29,7 @@ class Verified:
 
 @functools.lru_cache(maxsize=4096)
 def of_certificate(certificate: bytes, trusted: frozenset[bytes]) -> Verified:
-    """For a certificate that was verified against `trusted`. Python does not reveal the chain, so a certificate of an
+    """Describe a certificate that was verified against `trusted`. Python does not reveal the chain, so a certificate of an
     intermediate CA depends on all of them."""
     try:
         leaf = x509.load_der_x509_certificate(certificate)
@@ -42,8 +42,8 @@ def of_certificate(certificate: bytes, trusted: frozenset[bytes]) -> Verified:
 
 
 def of_connection(connection: ssl.SSLObject) -> Verified | None:
-    """For the other side, after the handshake; None if it showed no certificate. The CAs are those of the handshake: the files
-    may have changed since it began."""
+    """Describe the other side's certificate after the handshake; None if it showed none. The CAs are those of the handshake:
+    the files may have changed since it began."""
     certificate = connection.getpeercert(binary_form=True)
     return of_certificate(certificate, trusted_by(connection.context)) if certificate else None
 

@@ -53,7 +53,7 @@ class _Contents:
         self._advance = advance
 
     async def read(self, offset: int, length: int) -> list[Buffer]:
-        """Views of the client's buffers: joining them would copy every byte."""
+        """Read a range as views of the client's buffers: joining them would copy every byte."""
         end, pieces = min(offset + length, self._fields.size), list[Buffer]()
         for at in range(offset, end, PIECE_BYTES):
             pieces += await self._file.read_once(at, min(PIECE_BYTES, end - at))
@@ -104,7 +104,7 @@ class Export:
                 await self._entry(attr, (posixpath.basename(top),), start)
 
     async def _changes(self, changes: Sequence[DiffEntry]) -> None:
-        """Deletions come first, because some stores refuse the key `a/b` while they have `a`."""
+        """Export a list of changes. Deletions come first, because some stores refuse the key `a/b` while they have `a`."""
         files = [(tuple(os.fsencode(one.path).split(b"/")), one.change) for one in changes if not one.is_dir]
         is_there = {names: change != "removed" for names, change in files if self._owns(names)}  # the last change counts
         async with tasks(asyncio.Semaphore(self._options.jobs)) as start:
@@ -187,7 +187,7 @@ class Export:
         return False
 
     async def _upload(self, ino: int, key: str) -> int:
-        """Returns the size."""
+        """Upload a file, and return its size."""
         with await self._tree.open(ino) as file:
             attr = await self._tree.attributes(file)
             contents, size = _Contents(self._tree, file, attr, self._report.advance), attr.fields.size

@@ -109,7 +109,7 @@ class Import:
             await start(partial(self._attempt, found, await self._directory(top, above), last))
 
     async def _directory(self, ino: int, names: Sequence[bytes]) -> int:
-        """0 in a dry run, if it does not exist."""
+        """The directory at these names, created if missing; in a dry run 0 instead."""
         for depth, name in enumerate(names):
             if depth == len(self._above) or self._above[depth][0] != name:
                 del self._above[depth:]
@@ -169,7 +169,7 @@ class Import:
         return data, seen
 
     async def _copy(self, found: Foreign, file: FileHandle) -> int:
-        """Returns the object's time. The parts are fetched in parallel but written in order, which gives whole slices."""
+        """Copy an object, and return its time. Parts are fetched in parallel but written in order, for whole slices."""
         first: Foreign | None = None
 
         async def part(offset: int, before: asyncio.Task[None] | None) -> None:
@@ -193,7 +193,7 @@ class Import:
 
 
 def _require_same(one: Foreign, other: Foreign) -> None:
-    """Raises Skipped unless two parts are from the same upload, as far as the store tells."""
+    """Raise Skipped unless two parts are from the same upload, as far as the store tells."""
     marks = one.etag, one.version, one.uploaded_s
     if marks != (other.etag, other.version, other.uploaded_s):
         raise Skipped(_REPLACED)

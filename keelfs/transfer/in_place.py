@@ -46,7 +46,7 @@ class Pinned(NamedTuple):
 
 
 class InPlace:
-    """For the objects of one bucket. `volume`: its name."""
+    """Imports the objects of one bucket in place. `volume`: the volume's name."""
 
     def __init__(
         self,

@@ -31,7 +31,7 @@ def names_of(key: str) -> list[bytes]:
 
 
 def key_of(prefix: str, names: Sequence[bytes]) -> str:
-    """Raises Skipped."""
+    """The key for a path. Raises Skipped if it is not UTF-8, or too long."""
     try:
         key = prefix + b"/".join(names).decode()
     except UnicodeDecodeError:

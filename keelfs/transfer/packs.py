@@ -22,7 +22,7 @@ _WAIT_S: Final = 0.5
 
 
 class _Pack:
-    """Its task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
+    """A pack whose task waits for more files, and then stores them. `directory`: one in which the user may create a file."""
 
     def __init__(self, tree: TransferTree, directory: int) -> None:
         self.files: list[tuple[FileHandle, Buffer]] = []
@@ -44,7 +44,7 @@ class _Pack:
 
 
 class Packs:
-    """For the event loop."""
+    """Collects small files into packs, on the event loop."""
 
     def __init__(self, tree: TransferTree, block_bytes: int, inline_bytes: int) -> None:
         self._tree = tree

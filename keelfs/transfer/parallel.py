@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 @contextlib.asynccontextmanager
 async def tasks(slots: asyncio.Semaphore) -> AsyncIterator[Start]:
-    """Gives a function that waits for a slot and starts a task in it. The context waits for all of them. The first error
+    """Yield a function that waits for a slot and starts a task in it. The context waits for all of them. The first error
     cancels the others, and is raised."""
 
     async def start(work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
@@ -46,7 +46,7 @@ async def completed(work: Awaitable[T]) -> T:
 
 
 class Threads:
-    """For the calls to object stores, which make their own retries."""
+    """A thread pool for the calls to object stores, which make their own retries."""
 
     def __init__(self, count: int) -> None:
         self._pool = ThreadPoolExecutor(count, "transfer")

@@ -49,7 +49,7 @@ class Outcome(enum.StrEnum):
 
 
 class TransferResult(NamedTuple):
-    """Of one object or file. Unless it has failed, `why` is one of a few fixed texts."""
+    """The outcome for one object or file. Unless it has failed, `why` is one of a few fixed texts."""
 
     outcome: Outcome
     name: str
@@ -63,7 +63,7 @@ class Skipped(ClientError):
 
 @dataclass(slots=True)
 class TransferReport:
-    """For the event loop. `tell` gets each result, and `advance` the bytes that were transferred."""
+    """A transfer's totals, for the event loop. `tell` gets each result, and `advance` the bytes that were transferred."""
 
     tell: Callable[[TransferResult], None] = lambda result: None
     advance: Callable[[int], None] = lambda count: None

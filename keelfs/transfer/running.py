@@ -32,7 +32,7 @@ from keelfs.transfer.tree import TransferTree
 
 
 def run(options: TransferOptions, report: TransferReport) -> None:
-    """Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
+    """Run an import or an export. Raises ClientError if it cannot begin, and KeyboardInterrupt after SIGINT or SIGTERM."""
     if options.bucket.partition("://")[0] not in CLOUDS:
         advice = "check the order of the arguments. To copy local files, use a mount or fsspec's put and get"
         raise ClientError(f"the bucket must be an s3://, gs:// or az:// URL; {advice}", exit_code=ExitCode.USAGE)
@@ -53,7 +53,7 @@ def run(options: TransferOptions, report: TransferReport) -> None:
 
 
 def _config(options: TransferOptions) -> Config:
-    """Each byte is used once, so there is no cache."""
+    """The client's configuration for a transfer. Each byte is used once, so there is no cache."""
     url, path = volume_path(options.path if options.path.startswith(SCHEME) else os.fspath(located(options.path)))
     site = settings_for(options.path)
     # Other parts fill the same directories. Asking for each name costs less than listing them again and again.

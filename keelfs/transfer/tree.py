@@ -124,11 +124,11 @@ class TransferTree:
         return await file.getattr()
 
     async def open(self, ino: int) -> FileHandle:
-        """For reading."""
+        """Open a file for reading."""
         return FileHandle(self._files, ino, (await self._files.io.open(ino, os.O_RDONLY, self._caller)).fh)
 
     async def unnamed(self, parent: int, mode: int) -> FileHandle:
-        """A new file. Unless it is published, the server removes it, also after a crash."""
+        """Create a file without a name. Unless it is published, the server removes it, also after a crash."""
         attr, opened = await completed(self._files.io.tmpfile(parent, mode, self._umask, os.O_RDWR, self._caller))
         return FileHandle(self._files, attr.ino, opened.fh)
 

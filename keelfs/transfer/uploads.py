@@ -34,7 +34,7 @@ class Upload(Protocol):
 
 
 class _Multipart:
-    """Of S3 and Google Cloud Storage."""
+    """A multipart upload to S3 or Google Cloud Storage."""
 
     def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
         self._connection = bucket.connection
@@ -76,7 +76,7 @@ class _Multipart:
 
 
 class _Blocks:
-    """Of Azure. It drops the blocks that are not used when the object is written next, or after a week."""
+    """An upload in blocks to Azure, which drops the unused ones when the object is written next, or after a week."""
 
     def __init__(self, bucket: ForeignBucket, key: str, mtime_ns: int) -> None:
         self._connection = bucket.connection

@@ -64,8 +64,8 @@ _OF_OTHERS: Final = frozenset({group_directory.GROUPS, group_directory.STARTED, 
 
 @dataclass(frozen=True, slots=True)
 class ClusterRestoreOptions:
-    """`node`: None for a single server. `group`: only this Raft group; 0 = all. `until_ns`: a time of day; 0 = the latest
-    state. `force`: even if the old cluster may run, or a group has no backup."""
+    """What to restore. `node`: None for a single server. `group`: only this Raft group; 0 = all. `until_ns`: a time of day; 0 =
+    the latest state. `force`: even if the old cluster may run, or a group has no backup."""
 
     data: Path
     node: NodeSettings | None = None
@@ -82,8 +82,8 @@ class ClusterRestoreOptions:
 
 @dataclass(slots=True)
 class RestoredCluster:
-    """`wall_ns`: the time of day of the last change, by Raft group. `remarks`: what the user should know. `problems`: what is
-    missing or does not work yet."""
+    """A restore's result. `wall_ns`: the time of day of the last change, by Raft group. `remarks`: what the user should know.
+    `problems`: what is missing or does not work yet."""
 
     wall_ns: dict[int, int] = field(default_factory=dict)
     volumes: int = 0
@@ -109,7 +109,7 @@ class _Data:
 
 
 def restore(source: OpenedArchive, wanted: ClusterRestoreOptions, progress: Progress) -> RestoredCluster:
-    """Raises ClientError and ObjectStoreError."""
+    """Restore a cluster, or one Raft group, from an archive. Raises ClientError and ObjectStoreError."""
     archive, done = source.archive, RestoredCluster()
     if not wanted.force:
         _require_abandoned(source, wanted)
@@ -226,7 +226,7 @@ def _begin_group(data: Path, group: int) -> Path:
 
 
 def _require_same_kind(wanted: ClusterRestoreOptions) -> None:
-    """The groups in a data directory are all a node's, or all a single server's."""
+    """Raise ClientError unless the groups in the data directory will all be a node's, or all a single server's."""
     for group in {FIRST, *group_directory.further(wanted.data)} - {wanted.group}:
         other = group_directory.path(wanted.data, group)
         is_whole = group_directory.lock(other).parent.exists() and not (other / node_directory.UNFINISHED_NAME).exists()
@@ -244,7 +244,7 @@ class _Stores:
         self.failed: dict[str, str] = {}  # why, by URL
 
     def get(self, url: str) -> ObjectStore:
-        """Raises ObjectStoreError."""
+        """The store at a URL, opened at its first use. Raises ObjectStoreError."""
         if url not in self._opened:
             self._opened[url] = self._stack.enter_context(contextlib.closing(open_store(url, create=False)))
         return self._opened[url]

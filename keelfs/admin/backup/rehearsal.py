@@ -43,9 +43,9 @@ _NAMED_MAX: Final = 5
 
 @dataclass(slots=True)
 class Rehearsed:
-    """`wall_ns`: the time of day of the last change. `is_damaged`: the latest state cannot be rebuilt. `errors`: what a restore
-    would lack. `warnings`: what was not checked, or may do harm later. `further_groups`: for the first group of a cluster that
-    does not run, the others that a restore brings back."""
+    """A rehearsal's result. `wall_ns`: the time of day of the last change. `is_damaged`: the latest state cannot be rebuilt.
+    `errors`: what a restore would lack. `warnings`: what was not checked, or may do harm later. `further_groups`: for the first
+    group of a cluster that does not run, the others that a restore brings back."""
 
     group: int
     wall_ns: int = 0
@@ -61,7 +61,7 @@ class Rehearsed:
 
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
-    """`live`: the client of that group, if the cluster runs. Raises ClientError and ObjectStoreError if there is no result."""
+    """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError without a result."""
     found, target = Rehearsed(group), RecoveryTarget(group)
     reach: dict[Base, int] = {}
     if live is not None:

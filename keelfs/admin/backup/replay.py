@@ -201,7 +201,7 @@ class ArchiveReplay:
         return 0 < self._target.until_ns <= self.wall_ns + _TICK_NS
 
     def further_groups(self) -> FurtherGroups:
-        """For the first Raft group: what a restore of this state makes of the others.
+        """Decide which other Raft groups a restore of this state, the first group's, brings back.
 
         A group that the catalog lacks was added within the last seconds, or while the first group's backups failed. But if
         its timeline is older than this one, it belongs to a history that a restore, a recovery or a promotion has left."""
@@ -234,7 +234,7 @@ class ArchiveReplay:
     def _apply(
         self, segments: list[ArchiveSegment], advance: Callable[[int, int], None], on_record: Callable[[], None]
     ) -> bool:
-        """Returns whether an earlier target was reached."""
+        """Apply the segments' records up to the target. Returns whether an earlier target was reached."""
         store, backup, total = self.store, self._target.backup, sum([one.stored.size for one in segments])
         if backup is not None:
             segments = [one for one in segments if one.after < backup.at]

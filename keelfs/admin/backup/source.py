@@ -152,7 +152,7 @@ def backups(archive: Archive, volume: str = "") -> list[Backup]:
 
 
 def _described(archive: Archive, entries: Iterable[Latest | Earlier]) -> list[Backup]:
-    """Leaves out the entries that have expired meanwhile, and those that the cluster has not written."""
+    """Describe the entries, except those that have expired meanwhile or that the cluster has not written."""
     wanted = list(entries)
     try:
         return [Backup(*pair) for pair in zip(wanted, archive.describe(wanted), strict=True)]

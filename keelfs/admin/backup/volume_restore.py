@@ -38,7 +38,7 @@ from keelfs.protos.dump_frames import Frame
 
 
 class RestoredVolume(NamedTuple):
-    """`wall_ns`: the time of day of the state."""
+    """A restored volume. `wall_ns` is the time of day of its state."""
 
     loaded: Loaded
     wall_ns: int

@@ -125,7 +125,7 @@ def _settings(scope: DoctorScope) -> dict[str, Any]:
 
 
 def _secrets_of_others(pids: list[int]) -> set[str]:
-    """Those in the environments of the processes whose logs are collected, and in this user's files of keys."""
+    """The secrets in the environments of the processes whose logs are collected, and in this user's files of keys."""
     lines = []
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -139,7 +139,7 @@ def _secrets_of_others(pids: list[int]) -> set[str]:
 
 
 def _log(path: Path) -> str | Unknown | None:
-    """None if it does not exist. Root may read the directory of another user, who could link a log to any file."""
+    """The tail of a log; None if it does not exist. Follows no link: root may be reading another user's directory."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -163,7 +163,7 @@ def _journal(limit_s: float) -> str | Unknown | None:
 
 
 def _tail(descriptor: int) -> str:
-    """Whole lines only: half a secret might not be recognised."""
+    """The end of a file, in whole lines only: half a secret might not be recognised."""
     start = max(os.fstat(descriptor).st_size - TAIL_BYTES, 0)
     data = os.pread(descriptor, TAIL_BYTES, start)
     return (data.partition(b"\n")[2] if start else data).decode(errors="replace")

@@ -12,7 +12,7 @@ from keelfs.base.exit_codes import ExitCode
 
 
 class Check(NamedTuple):
-    """`if_failed`: the advice when the probe for its fact has failed."""
+    """A rule for one kind of fact. `if_failed`: the advice when the probe for that fact has failed."""
 
     area: str
     name: str
@@ -92,7 +92,7 @@ def judge(observations: Sequence[facts.Observation]) -> list[CheckResult]:
 
 
 def _without_echoes(findings: list[CheckResult], *, nobody_answers: bool) -> list[CheckResult]:
-    """A dead server fails several checks. The one closest to the cause stays a problem, and the others count as skipped."""
+    """Mark the problems that only echo a dead server as skipped. The one closest to the cause stays a problem."""
     problems = [one for one in findings if one.verdict.status is Status.PROBLEM]
     dead = {one.verdict.silent for one in problems if one.check.name == "server"} - {None}
     silent = {one.verdict.silent for one in problems}
@@ -115,7 +115,7 @@ def _without_echoes(findings: list[CheckResult], *, nobody_answers: bool) -> lis
 
 
 def exit_code(findings: Sequence[CheckResult]) -> ExitCode:
-    """As `keelfs status --check`. Warnings do not count."""
+    """The exit code for these findings, as in `keelfs status --check`. Warnings do not count."""
     if any(one.verdict.down for one in findings):
         return ExitCode.UNAVAILABLE
     return ExitCode.PARTIAL if any(one.verdict.status is Status.PROBLEM for one in findings) else ExitCode.OK

@@ -22,7 +22,7 @@ class Unknown:
 
 
 class Observation(NamedTuple):
-    """`fact` is of the class `kind`, or Unknown. `subject`: the path, node or store that it describes."""
+    """A probe's result. `fact` is of the class `kind`, or Unknown. `subject`: the path, node or store that it describes."""
 
     kind: type
     subject: str
@@ -59,7 +59,7 @@ class UserMounts:
 
 @dataclass(frozen=True, slots=True)
 class Descriptors:
-    """Of a running process, or with `pid` 0 of a server that this user would start."""
+    """The descriptors of a running process, or with `pid` 0 of a server that this user would start."""
 
     pid: int
     is_server: bool
@@ -80,7 +80,7 @@ class ClockSync:
 
 @dataclass(frozen=True, slots=True)
 class Python:
-    """`without_c`: packages that run without their C extension."""
+    """The interpreter. `without_c`: packages that run without their C extension."""
 
     version: str
     is_optimised: bool
@@ -89,7 +89,7 @@ class Python:
 
 @dataclass(frozen=True, slots=True)
 class SpaceFacts:
-    """`use`: "data", "cache" or "store". `free_share`: what a cache leaves free."""
+    """A disk's space. `use`: "data", "cache" or "store". `free_share`: what a cache leaves free."""
 
     use: str
     available_bytes: int
@@ -104,8 +104,8 @@ class FsyncFacts:
 
 @dataclass(frozen=True, slots=True)
 class ServerFacts:
-    """Of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start. `name`:
-    of the node; empty for a single server."""
+    """The server of a data directory. `start`: the command that starts it. `blocker`: why it would refuse to start. `name`: of
+    the node; empty for a single server."""
 
     pid: int | None
     start: str
@@ -118,7 +118,7 @@ class ServerFacts:
 
 @dataclass(frozen=True, slots=True)
 class Liveness:
-    """`errno`: of statfs(2), 0 if it succeeded, None if it hangs. `connection`: the number in /sys/fs/fuse/connections."""
+    """Whether a mount answers. `errno`: of statfs(2), or 0; None if it hangs. `connection`: in /sys/fs/fuse/connections."""
 
     mountpoint: str
     url: str
@@ -131,7 +131,7 @@ class Liveness:
 
 @dataclass(frozen=True, slots=True)
 class MountState:
-    """From the mount's own report (protos/report.proto)."""
+    """A mount's state, from its own report (protos/report.proto)."""
 
     version: str
     own_version: str
@@ -149,7 +149,7 @@ class MountState:
 
 @dataclass(frozen=True, slots=True)
 class CertificateFacts:
-    """`expires_s`: of it or its CA. `used_at`: the host at which commands reach the node, if it is a node's."""
+    """A certificate. `expires_s`: of it or its CA. `used_at`: the host at which commands reach the node, if it is a node's."""
 
     owner: str
     ca: str
@@ -198,7 +198,7 @@ class SessionFacts:
 
 
 class PortFacts(NamedTuple):
-    """`use`: "client", "admin" or "peer". `needed`: this machine must reach it."""
+    """A node's port. `use`: "client", "admin" or "peer". `needed`: this machine must reach it."""
 
     use: str
     address: str
@@ -214,7 +214,7 @@ class ReachabilityFacts:
 
 @dataclass(frozen=True, slots=True)
 class RouteFacts:
-    """`arrived`: the node's machine has acknowledged a message of `sent_bytes`."""
+    """The route to a node. `arrived`: its machine has acknowledged a message of `sent_bytes`."""
 
     host: str
     mtu: int
@@ -232,7 +232,7 @@ class NodeClock:
 
 @dataclass(frozen=True, slots=True)
 class Versions:
-    """`mounts`: the version of each mount that has reported one."""
+    """The releases in use. `mounts`: the version of each mount that has reported one."""
 
     own: str
     nodes: tuple[tuple[str, str], ...]  # name, version
@@ -246,7 +246,7 @@ class Hints:
 
 @dataclass(frozen=True, slots=True)
 class MirrorFacts:
-    """As in MirrorStatusReply."""
+    """A mirror's status, as in MirrorStatusReply."""
 
     source: str
     lag_ms: int
@@ -259,7 +259,7 @@ class MirrorFacts:
 
 @dataclass(frozen=True, slots=True)
 class StoreFacts:
-    """`tested`: "write", "read" or "presigned". `foreign`: the message if the objects belong to another volume."""
+    """A store's test. `tested`: "write", "read" or "presigned". `foreign`: the message if another volume owns the objects."""
 
     tested: str
     latency_s: float
@@ -273,7 +273,7 @@ class StorePolicies:
 
 @dataclass(frozen=True, slots=True)
 class StoreClock:
-    """As NodeClock."""
+    """A store's clock, measured as for NodeClock."""
 
     ahead_s: float
     error_s: float

@@ -34,7 +34,7 @@ class Probe(Generic[_Result_co]):
         threading.Thread(target=self._run, args=(function,), daemon=True).start()
 
     def result(self) -> _Result_co | Unknown:
-        """Waits until the function has returned, or its time is up."""
+        """Wait until the function has returned or its time is up, and return its result or Unknown."""
         self._done.wait(max(self._until_s - time.monotonic(), 0))
         return self._result
 
@@ -79,7 +79,7 @@ class Probes:
         self._noted[kind, str(subject)] = lambda: fact
 
     def observations(self) -> list[Observation]:
-        """Waits for all probes."""
+        """Wait for all probes, and return their observations."""
         return [Observation(kind, subject, result()) for (kind, subject), result in self._noted.items()]
 
 

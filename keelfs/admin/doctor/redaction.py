@@ -56,7 +56,7 @@ def secrets_in(variables: Iterable[tuple[str, str]]) -> set[str]:
 
 
 class Redactor:
-    """`secrets`: values that are known to be secret."""
+    """Removes secrets from texts, among them the known values in `secrets`."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
         forms = {form for one in secrets for form in (one, quote(one, "", errors="replace"), json.dumps(one)[1:-1])}
@@ -80,5 +80,5 @@ class Redactor:
 
 
 def _looks_random(word: str) -> bool:
-    """Two in five characters of base64 are capitals. A long path has far fewer."""
+    """Whether a word looks like base64, in which two in five characters are capitals. A long path has far fewer."""
     return sum(map(str.isupper, word)) >= 0.15 * len(word) and any(map(str.islower, word))

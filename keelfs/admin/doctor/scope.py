@@ -37,7 +37,7 @@ _LOOK_S: Final = 5.0  # at the directory of a server that the argument does not 
 
 
 class DataDirectory(NamedTuple):
-    """`start`: the command that starts its server."""
+    """A server's data directory, and the command that starts the server."""
 
     path: Path
     start: str
@@ -61,7 +61,7 @@ class Remote:
 
 @dataclass(frozen=True, slots=True)
 class DoctorScope:
-    """`logs`: the files that may exist besides those of the mounts."""
+    """What the doctor examines. `logs`: the files that may exist besides those of the mounts."""
 
     mounts: tuple[MountTableEntry, ...] = ()
     directories: tuple[DataDirectory, ...] = ()
@@ -70,12 +70,12 @@ class DoctorScope:
 
     @property
     def is_running_here(self) -> bool:
-        """False if the user probably wants to mount here."""
+        """Whether a mount or a server was found here. If not, the user probably wants to mount here."""
         return bool(self.mounts or self.directories)
 
 
 def scope_of(target: str, admin_at: str) -> DoctorScope:
-    """Raises ClientError."""
+    """Work out what to examine for the command's target. Raises ClientError."""
     if not target:
         return _scope(keelfs_mounts(), _running_servers(), None)
     if target.startswith(SCHEME):
@@ -132,7 +132,7 @@ def _by_directory(directory: Path) -> tuple[list[Path], Remote]:
 
 
 def _of_node(data: Path) -> Remote:
-    """Without a client certificate, the node's own is used: nodes are administrators."""
+    """The way to reach a data directory's node. Without a client certificate, use the node's: nodes are administrators."""
     site, node = settings(), node_settings.read(data)
     client = parse_address(node.told_client if node is not None else _listen(data) or site.listen.split(",")[0])
     tls = site.tls_files([client])
@@ -144,7 +144,7 @@ def _of_node(data: Path) -> Remote:
 
 
 def _listen(data: Path) -> str:
-    """A single server keeps no settings. `keelfs up` notes its address; otherwise the server's command line may have it."""
+    """The address of a single server, which keeps no settings: from the note of `keelfs up`, or else its command line."""
     with contextlib.suppress(OSError, ValueError, IndexError):
         if data.name == META and (data.parent / "address").exists():
             with open(data.parent / "address") as file:
@@ -161,7 +161,7 @@ def _data_directory(data: Path) -> DataDirectory:
 
 
 def _logs_of(data: Path) -> list[Path]:
-    """`keelfs up` keeps the logs beside the data directory."""
+    """The possible logs of a data directory. `keelfs up` keeps them beside it."""
     is_below = any(os.path.exists(data.parent / name) for name in ("address", local_plan.FILE_NAME))
     return [data / "server.log", *(data.parent / name for name in (f"{data.name}.log", *_LOGS) if is_below)]
 
@@ -174,7 +174,7 @@ def _is_of(mount: MountTableEntry, remote: Remote) -> bool:
 
 
 def _servers_of(remote: Remote) -> list[Path]:
-    """Any user can make a directory look like that of a running server, so reading one may fail or hang."""
+    """The data directories of a cluster's local servers. Any user can fake one, so reading it may fail or hang."""
     nodes = {data: Probe(partial(_of_node, data), _LOOK_S) for data in _running_servers()}
     return [
         data for data, node in nodes.items() if isinstance(one := node.result(), Remote) and one.clients[0] in remote.clients

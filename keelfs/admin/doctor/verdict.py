@@ -15,7 +15,7 @@ class Status(enum.StrEnum):
 
 
 class Verdict(NamedTuple):
-    """`advice`: what to change. `down`: the cluster accepts no writes. `silent`: the node whose server is the problem."""
+    """A rule's result. `advice`: what to change. `down`: no writes are accepted. `silent`: the node that is the problem."""
 
     status: Status
     text: str

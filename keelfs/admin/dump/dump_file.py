@@ -32,11 +32,11 @@ STDIO: Final = "-"
 
 class Readable(Protocol):
     def read(self, count: int, /) -> bytes:
-        """`count` bytes, fewer at the end."""
+        """Read `count` bytes, fewer at the end."""
 
 
 def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Callable[[int, int], None]) -> None:
-    """`advance` is called with the number of bytes received; the total is not known. Raises ClientError."""
+    """Write and verify a dump, then rename it to `target`. `advance` gets the bytes received. Raises ClientError."""
     if os.path.lexists(target) and not replace:
         raise ClientError(f"{target} exists; give --force to replace it, or another name")
     draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")

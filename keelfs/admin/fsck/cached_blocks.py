@@ -44,7 +44,7 @@ def check(directory: Path, names: ObjectNames, remove: bool, findings: Findings)
 
 
 def _is_intact(directory: Path, names: ObjectNames, name: str) -> bool:
-    """True also for a file that is not a block."""
+    """Whether a cached file is intact. True also for one that is not a block."""
     key = name.removesuffix(UNVERIFIED)
     if (size := payload_bytes(key)) is None:
         return True

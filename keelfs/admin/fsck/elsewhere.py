@@ -18,8 +18,7 @@ from keelfs.objects.tiered_store import holds
 
 
 class Elsewhere:
-    """`url`: empty if there is no such store. `trouble`: why it cannot be read. `found`: number of objects that exist only
-    there."""
+    """A volume's second store; `url` is empty without one. `trouble`: why it is unreadable. `found`: objects only there."""
 
     def __init__(self, url: str, table: SliceTable) -> None:
         self.url = url

@@ -149,7 +149,7 @@ def why_bad(store: ObjectStore, names: ObjectNames, key: str, verify: Verify = r
 
 
 def _has_digest(data: bytes, block_id: BlockId, digest: bytes) -> bool:
-    """For an intact object. An honest writer commits no digest for a reference."""
+    """Whether an intact object has this digest. An honest writer commits no digest for a reference."""
     return reference.parse(data, block_id) is None and block.prove(data, block_id).digest == digest
 
 

@@ -21,14 +21,14 @@ _LEDGERS: Final = 14
 
 @dataclass(frozen=True, slots=True)
 class QuotaRecount:
-    """`wrong` describes each wrong account, with its value and the recount."""
+    """A recount of all accounts. `wrong` describes each wrong one, with its value and the recount."""
 
     index: int
     accounts: int
     wrong: tuple[str, ...]
 
     def describe(self) -> dict[str, Any]:
-        """As JSON (schema in docs/reference/json.md)."""
+        """The recount as JSON (schema in docs/reference/json.md)."""
         return {"index": self.index, "accounts": self.accounts, "wrong": list(self.wrong)}
 
 

@@ -193,7 +193,7 @@ def _digests(state: State, slice_id: int) -> bytes:
 
 
 def _verifier(name: str, settings: VolumeSettings, keys: KeySource | None, findings: Findings) -> objects.Verify:
-    """Raises KeyUnusable."""
+    """The function that verifies a volume's objects, with its key if there is one. Raises KeyUnusable."""
     if settings.encryption is None:
         return reference.check
     if keys is None:

@@ -34,7 +34,7 @@ def _add_slices(state: State, found: Sorted, part: InodeRange) -> None:
 
 class SliceTable:
     def __init__(self, state: State, volume: Volume, slices: Sorted) -> None:
-        """`slices`: from `slices_in_objects`. Raises ValueError if the volume's settings are invalid."""
+        """Build the table from the records of `slices_in_objects`. Raises ValueError if the volume's settings are invalid."""
         settings, column = VolumeSettings.parse(volume.settings_json), state.workspace.column
         self.names = settings.objects(volume.name)
         self.block_bytes = settings.block_bytes

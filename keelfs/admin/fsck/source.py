@@ -113,7 +113,7 @@ class LiveCluster:
                 yield MetadataView(store, index)
 
     def _copy(self, directory: Path, progress: Progress) -> int:
-        """Returns the index of the state."""
+        """Download a state image and unpack it into the directory. Returns the index of the state."""
         file = directory / "image"
         size = download(self._client.save_image(), file, progress=progress).size
         with progress("unpacking the metadata") as advance:
@@ -122,7 +122,7 @@ class LiveCluster:
         return index
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
-        """Reads only the extents, from a new state image of the leader, which is at least as new as any other node."""
+        """The slices still in use, by the extents in a new state image of the leader, which is as new as any other node."""
         with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
             if {one for one, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
                 raise ClientError("a volume has moved to another Raft group during the check; repeat the command")
@@ -180,7 +180,7 @@ class StoppedNode:
     """Implements StateSource over a data directory. Must be closed."""
 
     def __init__(self, directory: Path) -> None:
-        """Raises ClientError, also if a server runs there."""
+        """Open the state in a data directory. Raises ClientError, also if a server runs there."""
         self._directory = directory
         self.is_current = not is_node(directory)  # its cluster may have newer changes
         self._runner = asyncio.Runner()

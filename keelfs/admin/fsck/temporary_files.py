@@ -26,7 +26,7 @@ _LENGTH: Final = struct.Struct(">Q")
 
 
 class TemporaryFiles(Workspace):
-    """All methods raise ClientError."""
+    """A workspace in temporary files. All methods raise ClientError."""
 
     def __init__(self, processes: Processes, part_keys: int = 1 << 18) -> None:
         super().__init__(part_keys)
@@ -50,7 +50,7 @@ class TemporaryFiles(Workspace):
 
 
 class _RunFile:
-    """Each run follows its length. It is appended in one write, so several processes may do that at once."""
+    """A file of runs, each after its length. A run is appended in one write, so several processes may do that at once."""
 
     def __init__(self) -> None:
         with tempfile.NamedTemporaryFile() as file:

@@ -24,8 +24,7 @@ def require_replaced(client: AdminClient) -> changelog_pb2.MirrorStatusReply:
 
 
 def unknown_after(client: AdminClient, standing: changelog_pb2.MirrorStatusReply) -> int:
-    """0 if all lost changes are known. Otherwise the changelog begins after this index, and earlier lost changes are
-    unknown."""
+    """The index after which the changelog begins, if earlier lost changes are unknown; 0 if all are known."""
     first = client.changelog_stat().first
     return first - 1 if first > standing.replaced_at + 1 else 0
 

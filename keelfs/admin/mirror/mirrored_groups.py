@@ -88,7 +88,7 @@ def copy(client: AdminClient, once: Callable[[AdminClient], Copied]) -> tuple[Co
 
 
 def check_moves(client: AdminClient, *, force: bool) -> None:
-    """Without its source, a mirror may have only one side of a volume's move. Raises ClientError, or with `force` warns."""
+    """Raise ClientError, or with `force` warn, if the mirror has only one side of a volume's move."""
     for sign in groups.half_moves(client):
         text = f"only a part of a volume's move or creation was mirrored: {sign}"
         if not force:
@@ -133,7 +133,7 @@ def _lacks_data(one: changelog_pb2.MirrorStatusReply) -> bool:
 
 
 def in_group(addresses: str, group: int) -> str:
-    """Addresses of the first group, separated by commas, for another one."""
+    """Convert the first group's comma-separated addresses to those of another group."""
     return ",".join(shifted(address, FIRST, group) for address in addresses.split(","))
 
 

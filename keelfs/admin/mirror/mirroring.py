@@ -126,7 +126,7 @@ def add_group(here: AdminClient, data: Path, made: NodeSettings, group: int, con
 
 
 def _require_followable(source: AdminClient) -> None:
-    """Raises ClientError."""
+    """Raise ClientError if the cluster cannot be a source: it is halted, replaced, or mirrors only some volumes."""
     standing = source.mirror_status()
     if standing.halted:
         raise ClientError(
@@ -147,7 +147,7 @@ def _require_followable(source: AdminClient) -> None:
 
 
 def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connect, progress: Progress, plan: _Plan) -> int:
-    """Of one Raft group."""
+    """Create the mirror of one Raft group."""
     standing, own, volumes = source.mirror_status(), plan.own, plan.volumes
     addresses = [member.admin for member in source.members().members if member.admin]
     cluster = node_directory.begin_restore(data)

@@ -43,7 +43,7 @@ class HeldMount:
         self._environment = os.environ | token_environment()
 
     def hold(self, directory: Path, *, attach: bool, fuse_fd: int) -> int:
-        """Returns the exit code. Raises ClientError."""
+        """Run the mount's holder, and return the exit code. Raises ClientError."""
         config = self._config
         if config.driver != "kernel":
             raise ClientError("only the kernel driver can take over a mount; remove --driver", exit_code=ExitCode.USAGE)

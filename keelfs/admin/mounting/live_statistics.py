@@ -86,7 +86,7 @@ def _asking(path: Path, question: dict[str, Any], timeout_s: float | None) -> It
 
 
 def _connect(line: socket.socket, path: Path) -> None:
-    """`path` itself is tried first: the mount may have been detached, or mounted through a symbolic link."""
+    """Connect to a mount's statistics. Try `path` itself first: the mount may be detached, or made through a link."""
     mount = mount_of(path)
     user = os.geteuid() if mount is None else mount.user
     if os.geteuid() not in (0, user):

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class TimeUsage:
-    """Of some requests. The times are sums, so they can exceed the span. docs/reference/json.md explains the fields."""
+    """The time that some requests took. The sums can exceed the span. docs/reference/json.md explains the fields."""
 
     count: int
     samples: int
@@ -29,7 +29,7 @@ class TimeUsage:
 
 
 def usage_of(operations: Sequence[LoggedOperation], since_ns: int) -> TimeUsage:
-    """Of a request that began earlier, only the time from `since_ns` on counts."""
+    """Sum up the operations' times. Of a request that began earlier, only the time from `since_ns` on counts."""
     count = waiting = 0
     whole_s = time_s = meta_s = store_s = lock_s = max_s = 0.0
     for one in operations:

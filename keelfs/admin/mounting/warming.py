@@ -61,7 +61,7 @@ class WarmupFile(NamedTuple):
     part: Part = WHOLE  # of its pieces
 
     def has_piece(self, offset: int) -> bool:
-        """The key is the inode, because a file can have several paths, and other ones on each machine."""
+        """Whether this part owns a piece. The key is the inode, because a file's paths differ from machine to machine."""
         return self.part.owns(b"%d+%d" % (self.identity[1], offset))
 
 
@@ -76,7 +76,7 @@ class _Piece(NamedTuple):
 
 @dataclass(slots=True)
 class WarmupReport:
-    """See CachedBytes for the counts of bytes. `failures`: paths and reasons. `stopped`: why the work has ended early."""
+    """A warm-up's result, with the counts of CachedBytes. `failures`: paths and reasons. `stopped`: why it ended early."""
 
     stored: int = 0
     cached: int = 0
@@ -185,7 +185,7 @@ def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str,
 
 @contextlib.contextmanager
 def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Iterator[int]:
-    """Raises OSError if the path no longer leads to what was found there."""
+    """Open a path. Raises OSError if it no longer leads to what was found there."""
     fd = os.open(path, flags)
     try:
         found = os.fstat(fd)
@@ -280,7 +280,7 @@ def _batches(files: Iterable[WarmupFile]) -> Iterator[list[_Piece]]:
 
 
 def _offsets(file: WarmupFile) -> Iterator[int]:
-    """Of the pieces that may hold data. A sparse file can have too many to ask for each."""
+    """Yield the offsets of the pieces that may hold data. A sparse file can have too many to ask for each."""
     offset = 0
     if file.is_sparse and file.size > PIECE_BYTES:
         with (

@@ -38,7 +38,7 @@ _THREADS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Gathered(Generic[T_co]):
-    """`missing`: the groups whose part `value` lacks, and why."""
+    """A value gathered from the Raft groups. `missing`: the groups whose part it lacks, and why."""
 
     value: T_co
     missing: Mapping[int, ClientError]
@@ -47,7 +47,7 @@ class Gathered(Generic[T_co]):
         return [f"Raft group {number} does not answer: {error}" for number, error in self.missing.items()]
 
     def require_all(self, what: str) -> None:
-        """For a command that has shown `value`. Raises ClientError with the exit code PARTIAL."""
+        """Raise ClientError with the exit code PARTIAL if a group is missing. Call this after showing `value`."""
         if self.missing:
             why = f"the {what} of {in_words(self.missing)} are missing; see `keelfs status`. {self.notes()[0]}"
             raise ClientError(why, exit_code=ExitCode.PARTIAL)
@@ -72,7 +72,7 @@ def find_others(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Iterable[admin_pb2.RaftGroup] = (),
 ) -> list[admin_pb2.RaftGroup] | None:
-    """The same if the first group is silent at these addresses."""
+    """Ask the other groups for the list of groups, when the first one is silent at these addresses."""
     others = [(at, one.number) for one in known if one.number != FIRST for at in one.admin]
     guessed = [(shifted(at, FIRST, n), n) for n in _BESIDE for at in addresses if at.rpartition(":")[2].isdecimal()]
     return _first_list(others or guessed, connect)
@@ -81,7 +81,7 @@ def find_others(
 def _first_list(
     places: Sequence[tuple[str, int]], connect: Callable[[str], AbstractContextManager[AdminClient]]
 ) -> list[admin_pb2.RaftGroup] | None:
-    """`places`: an address, and the group that must be there, because another cluster may have that port; 0 = any."""
+    """The first list of groups to arrive. `places`: addresses, each with the group that must answer there; 0 = any."""
 
     def listed(address: str, number: int) -> list[admin_pb2.RaftGroup] | None:
         try:
@@ -123,7 +123,7 @@ def ask(numbers: Collection[int], call: Callable[[int], T], limit_s: float | Non
 def ask_leaders(
     groups: Iterable[admin_pb2.RaftGroup], connect: Connect, call: Callable[[AdminClient], T], limit_s: float | None = None
 ) -> Gathered[dict[int, T]]:
-    """As `ask`, with a client for each group."""
+    """Run `call` through `ask` with a client for each group."""
     addresses = {one.number: tuple(one.admin) for one in groups}
 
     def of_group(number: int) -> T:
@@ -137,7 +137,7 @@ def ask_leaders(
 
 
 def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_pb2.Volume]]:
-    """Those of the groups that answer. Raises ClientError if none does."""
+    """The volumes of the groups that answer. Raises ClientError if none does."""
     try:
         with connect(addresses) as client:
             groups = list(client.copied_groups().groups)

@@ -61,7 +61,7 @@ _ABSENT: Final = "probe-absent"
 
 @contextlib.contextmanager
 def _errors() -> Iterator[None]:
-    """No failure of a store or of a provider of keys may stop the server."""
+    """Turn any exception into an FsError: no failure of a store or of a provider of keys may stop the server."""
     try:
         yield
     except ObjectMissing as error:
@@ -105,7 +105,7 @@ class _Bucket:
         self._keyless_until_s = 0.0
 
     async def owners(self, prefixes: list[str], owner_id: ownership.OwnerId) -> list[pb.StoreOwner | None]:
-        """In a daemon thread: a store that hangs must not keep the server from stopping."""
+        """Read the ownership records in a daemon thread: a store that hangs must not keep the server from stopping."""
         async with self._looking:
             return await in_daemon_thread(partial(self._owners, prefixes, owner_id))
 

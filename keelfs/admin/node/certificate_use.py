@@ -18,7 +18,7 @@ UNKNOWN: Final = "unknown"
 
 
 class CaUse(NamedTuple):
-    """`nodes` and `sessions` have a certificate of this CA."""
+    """The users of a CA: `nodes` and `sessions` have a certificate of it."""
 
     name: str
     trusted_by: list[str]
@@ -27,7 +27,7 @@ class CaUse(NamedTuple):
 
 
 def of_nodes(replies: Sequence[admin_pb2.StatusReply]) -> tuple[CaUse, ...]:
-    """Empty without TLS."""
+    """The nodes and sessions that use each CA. Empty without TLS."""
     nodes = sorted({one.name or "single": one for one in replies if one.ca}.items())
     sessions: Counter[str] = Counter()
     for _, one in nodes:
@@ -46,7 +46,7 @@ def urgent(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
 
 
 def warnings(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """About the other certificates that expire within months."""
+    """The warnings about certificates that expire within months, but are not urgent."""
     return _of_nodes([one for one in replies if not _is_urgent(one)]) + _of_sessions(replies)
 
 
@@ -55,7 +55,7 @@ def _is_urgent(node: admin_pb2.StatusReply) -> bool:
 
 
 def _of_sessions(replies: Sequence[admin_pb2.StatusReply]) -> tuple[Problem, ...]:
-    """At most one, however many sessions have a certificate that expires soon."""
+    """One warning for all sessions whose certificate expires soon, if there are any."""
     soon = {session.session: session for one in replies for session in one.sessions if session.certificate_expiring}
     if not soon:
         return ()

@@ -98,7 +98,7 @@ _STATUS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """Of one Raft group. It has no `nodes` if none of them answers."""
+    """The state of one Raft group. It has no `nodes` if none of them answers."""
 
     cluster_id: str
     leader: str  # "": no leader answers
@@ -216,7 +216,7 @@ def look_at_groups(
     connect: Callable[[str], AbstractContextManager[AdminClient]],
     known: Sequence[admin_pb2.RaftGroup] = (),
 ) -> ClusterView:
-    """As `look`, with all Raft groups. `known`: `listed` of an earlier view. Raises ClientError if no group answers."""
+    """The view of all Raft groups. `known`: `listed` of an earlier view. Raises ClientError if no group answers."""
     try:
         asked = look(addresses, connect)
     except ClientError as error:
@@ -363,7 +363,7 @@ def _judge_groups(groups: Sequence[ClusterView]) -> HealthVerdict:
 
 
 def _of_mirrors(groups: Sequence[ClusterView]) -> Iterator[tuple[int, list[Problem]]]:
-    """For each group, the mirrors that lack it: they have never reported to it, or now report only to other groups."""
+    """Yield each group with the mirrors that lack it: they have never reported to it, or now report only to others."""
 
     def reporting(view: ClusterView) -> set[str]:
         return {one.site for one in view.mirrors if not one.announced and one.silent_ms <= MIRROR_LAG_MAX_MS}
@@ -394,7 +394,7 @@ def _joined(by_group: Iterable[tuple[int, Iterable[Problem]]]) -> tuple[Problem,
 
 
 def summary(view: ClusterView) -> str:
-    """Of a cluster with several Raft groups."""
+    """A sentence that says how many of a cluster's Raft groups work."""
     verdicts = [judge(one) for one in view.groups]
     working = sum(one.level is not Level.DOWN for one in verdicts)
     return f"{working} of {len(verdicts)} Raft groups work"

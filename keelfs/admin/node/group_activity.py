@@ -57,7 +57,7 @@ class Leaders:
         return Gathered(joined, found.missing)
 
     def mounts(self, request: pb.MountsRequest) -> Gathered[pb.MountsReply]:
-        """Any group may have the whole page, so each sends its mounts up to the page's end."""
+        """One page of all groups' mounts. Any group may have the whole page, so each sends its mounts up to its end."""
         end = request.offset + min(request.limit or MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX)
         if end > MOUNTS_MAX:
             why = f"with several Raft groups, only the first {MOUNTS_MAX} mounts are listed; search, or choose a volume"
@@ -130,7 +130,7 @@ def _rates(lists: Iterable[Iterable[pb.Rate]]) -> list[pb.Rate]:
 
 
 def timeline_of(timelines: Sequence[Sequence[pb.Period]]) -> list[pb.Period]:
-    """At the times of the longest one. The latency is that of the slowest group."""
+    """Merge the groups' timelines at the times of the longest one. The latency is that of the slowest group."""
     found = []
     for age_s in [one.age_s for one in max(timelines, key=len)]:
         nearest = [min(periods, key=lambda one: abs(one.age_s - age_s)) for periods in timelines if periods]

@@ -103,7 +103,7 @@ def wanted(data: Path) -> int:
 
 
 def want(data: Path, count: int) -> None:
-    """Raises OSError."""
+    """Record how many Raft groups are wanted. Raises OSError."""
     if count > 1:
         _write(data / _WANTED, f"{count}\n")
     else:

@@ -68,7 +68,7 @@ class ClusterLayout:
         return {one.name: one.voter for one in self.members}
 
     def nodes(self, group: int) -> Sequence[str]:
-        """A mirror ignores them, because they are its source's."""
+        """The nodes that the catalog names for a group. Empty at a mirror, because they are its source's."""
         return () if self.is_mirror else self.groups[group].nodes
 
     def role(self, group: int) -> bool | None:
@@ -116,7 +116,7 @@ class GroupKeeper(threading.Thread):
         self._own = client_of(self._made, self._made.told_admin)
 
     def run(self) -> None:
-        """The vote has a thread of its own. A start may take minutes, and a question to a silent node must not delay one."""
+        """Keep the group running, and watch its vote in a second thread so that neither delays the other."""
         watching = threading.Thread(target=self._watch_vote, name=f"vote in group {self._group}", daemon=True)
         watching.start()
         self._keep()
@@ -157,7 +157,7 @@ class GroupKeeper(threading.Thread):
             self._ending.wait(LOOK_S)
 
     def _step(self) -> bool:
-        """Returns whether there was nothing to do. Raises ClientError, OSError."""
+        """Do one round of upkeep, and return whether there was nothing to do. Raises ClientError, OSError."""
         if self.process is not None:
             layout = self._first.layout
             if not self._has_data():
@@ -185,7 +185,7 @@ class GroupKeeper(threading.Thread):
         return True
 
     def _has_data(self) -> bool:
-        """A directory that is only prepared for joining has neither a log nor a state."""
+        """Whether the group's directory has complete data. One that is only prepared for joining has no log or state."""
         is_used = any((self._directory / name).exists() for name in (WAL_NAME, STATE_NAME))
         is_whole = not (self._directory / node_directory.UNFINISHED_NAME).exists()
         return is_used and is_whole and (not self._made.peer or node_directory.is_node(self._directory))
@@ -228,7 +228,7 @@ class GroupKeeper(threading.Thread):
         return True
 
     def _copy_source(self) -> None:
-        """In a process of its own, because it may take hours."""
+        """Copy the source's Raft group, in a process of its own because it may take hours."""
         self.is_starting = False
         words = ["mirror", "create", "--data", str(self._first.data), "--group", str(self._group)]
         _log.info("copying a Raft group of the source", group=self._group)
@@ -277,7 +277,7 @@ class GroupKeeper(threading.Thread):
         )
 
     def _leave_if_removed(self, seen: admin_pb2.MembersReply) -> None:
-        """A removed node hears nothing more from its group, so it asks."""
+        """Ask the leader whether this node was removed, which it would not hear otherwise, and if so leave the group."""
         assert self.process is not None
         led = self._led(self._first.layout)
         if led.cluster_id != seen.cluster_id:
@@ -305,7 +305,7 @@ class GroupKeeper(threading.Thread):
 
 
 def _leader(led: admin_pb2.MembersReply) -> admin_pb2.MemberStatus:
-    """Raises ClientError."""
+    """The member that leads. Raises ClientError if it is leaving the group."""
     if (found := joining.find(led, led.leader)) is None:
         raise ClientError("its leader is leaving it")
     return found

@@ -57,7 +57,7 @@ def arguments_for(group: int, data: Path, first: NodeSettings, metrics: str, giv
 
 
 class GroupProcess:
-    """Used by one thread, except for `interrupt`. `made`: the settings of the node in this group."""
+    """A group's server process, used by one thread except for `interrupt`. `made`: the node's settings in this group."""
 
     def __init__(self, data: Path, group: int, made: NodeSettings, arguments: Sequence[str]) -> None:
         self._data = data
@@ -126,7 +126,7 @@ class GroupProcess:
                 os.kill(pid, signal.SIGCONT)
 
     def stop(self) -> None:
-        """Returns when the server has ended. Raises ClientError, OSError."""
+        """Stop the server, and wait until it has ended. Raises ClientError, OSError."""
         self.interrupt()
         if (pid := self._pid()) is not None:
             end([pid])

@@ -78,7 +78,7 @@ class GroupServers:
         self._interrupt()  # now, so that all groups hand over their leaderships at the same time
 
     def close(self) -> None:
-        """After a clean stop, wait until the other servers have ended. Raises ClientError, OSError."""
+        """Wait until the other servers have ended, if this is a clean stop. Raises ClientError, OSError."""
         for keeper in self._keepers.values() if self._stops else ():
             if keeper.process is not None:
                 while keeper.is_alive():  # it may be starting a server

@@ -58,7 +58,7 @@ def led(client: AdminClient) -> admin_pb2.MembersReply:
 
 
 def record(client: AdminClient, group: int) -> admin_pb2.RaftGroup:
-    """Raises ClientError."""
+    """The catalog's record of a Raft group. Raises ClientError if there is none."""
     found = next((one for one in client.groups(at_leader=True) if one.number == group), None)
     if found is None:
         why = "this cluster has one Raft group" if group == FIRST else f"there is no Raft group {group}"
@@ -190,7 +190,7 @@ def remove_node(clients: Mapping[int, AdminClient], name: str, *, force: bool) -
 
 
 def _remove(client: AdminClient, name: str, *, force: bool) -> None:
-    """The group's leader may be removing the same node."""
+    """Remove a member, retrying while the group is busy. Its leader may be removing the same node."""
     until_s = time.monotonic() + _TELL_S
     while True:
         try:

@@ -43,7 +43,7 @@ def add(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
 
 
 def add_member(leader: AdminClient, directory: Path, made: NodeSettings) -> None:
-    """The same, but the node of a mirror gets no grant at the source."""
+    """Prepare a node's directory and add it to the cluster. The node of a mirror gets no grant at the source here."""
     from keelfs.admin.node import node_directory  # imports the whole server, which `promote` does not need
 
     cluster = leader.members()

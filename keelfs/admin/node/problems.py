@@ -33,8 +33,8 @@ class ProblemKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """`subject` names a node, volume or client; it is empty for the whole cluster. `text` says what is wrong, and `advice` what
-    to do. Both start in lower case and have no full stop; commands in them stand between backticks."""
+    """A problem of a cluster. `subject` names a node, volume or client, or is empty. `text` says what is wrong, and `advice`
+    what to do. Both start in lower case and have no full stop; commands in them stand between backticks."""
 
     kind: ProblemKind
     subject: str

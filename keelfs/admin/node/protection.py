@@ -39,10 +39,10 @@ class GroupBackups:
 
 @dataclass(frozen=True, slots=True)
 class VolumeProtection:
-    """`server_loss_s`: the backups lack the changes of so many last seconds; None: perhaps all. `site_loss_s`: the same for the
-    best `mirror` that has a store of its own; None: there is none, or it lacks older data too. The ages are in seconds, and
-    None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0: none are made. `error`: what
-    is wrong with the backups. `mirror_note`: what is wrong with that mirror, or limits its use."""
+    """What a volume would lose. `server_loss_s`: the backups lack the changes of so many last seconds; None: perhaps all.
+    `site_loss_s`: the same for the best `mirror` that has a store of its own; None: there is none, or it lacks older data too.
+    The ages are in seconds, and None if there was no rehearsal, or no earlier backup. `interval_s`: between earlier backups; 0:
+    none are made. `error`: what is wrong with the backups. `mirror_note`: what is wrong with that mirror, or limits its use."""
 
     volume: str
     store: str
@@ -89,7 +89,7 @@ def _loss_text(seconds: float) -> str:
 
 
 def of_status(status: admin_pb2.StatusReply) -> GroupBackups | None:
-    """None unless the node leads a cluster that owns its data."""
+    """The state of the backups in a node's status; None unless it leads a cluster that owns its data."""
     if not status.HasField("backup"):
         return None
     return GroupBackups(status.backup, tuple(status.backups), status.time_ns // 10**9)

@@ -112,7 +112,7 @@ class Supervisor:
         return contextlib.closing(AdminClient(plan.admin_addresses, tls=plan.client_tls))
 
     def start_servers(self) -> None:
-        """Returns when they accept changes. Raises ClientError."""
+        """Start the servers, and wait until they accept changes. Raises ClientError."""
         plan = self.plan
         left = local_plan.running(plan)
         if left:
@@ -140,7 +140,7 @@ class Supervisor:
             self._complete(client, known)
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
-        """Raises ClientError if the volume exists with another store than requested."""
+        """Create the volume, or update its settings. Raises ClientError if it exists with another store than requested."""
         try:
             volume = client.volume(VOLUME)
         except ClientError as error:
@@ -191,7 +191,7 @@ class Supervisor:
         return None
 
     def _place_of(self, node: LocalNode) -> list[str]:
-        """A cluster's node has its address in its data directory. A single server has not."""
+        """The arguments that locate a node. A single server needs its address too, which its data directory lacks."""
         return ["--data", str(self.plan.data(node)), *(("--listen", node.listen) if self.plan.single else ())]
 
     def _await_leader(self, client: AdminClient) -> None:
@@ -286,7 +286,7 @@ class Supervisor:
             self._tell(f"{name} has ended{_how(child.returncode)}; {alive}. Start it with: {command('server', '-d', *place)}")
 
     def _restart_later(self, name: str) -> float:
-        """Returns the delay, which doubles each time."""
+        """Schedule a restart, and return its delay, which doubles each time."""
         delay = self._backoffs.setdefault(name, Backoff(_RESTART)).next()
         self._due_at[name] = time.monotonic() + delay
         return delay

@@ -16,14 +16,14 @@ if TYPE_CHECKING:
 
 
 class Census(NamedTuple):
-    """`astray`: the names of the volumes that are not in exactly one group."""
+    """The volumes of all groups. `astray`: the names of those that are not in exactly one group."""
 
     volumes: list[admin_pb2.Volume]
     astray: set[str]
 
 
 def take(clients: Mapping[int, AdminClient]) -> Census:
-    """`clients`: of all groups, the first one first. Raises ClientError."""
+    """List the volumes of all groups, whose clients are given with the first one first. Raises ClientError."""
     lists = [client.own_list() for client in clients.values()]
     found: dict[str, admin_pb2.Volume] = {}
     astray = {name for one in lists for name in one.unlisted}

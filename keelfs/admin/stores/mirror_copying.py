@@ -141,8 +141,8 @@ class Replacement(ClientError):
 
 
 class MirrorCopier:
-    """`once` copies what there is; `follow` continues forever. `patient`: wait when a store fails, and report it. `deep`: also
-    read existing objects, and replace damaged ones. `before`: copy only for these volumes, from their earlier stores."""
+    """Fills a mirror's store: `once` with what there is, `follow` forever. `patient`: wait when a store fails, and report it.
+    `deep`: also read existing objects, and replace damaged ones. `before`: only these volumes, from their earlier stores."""
 
     def __init__(
         self,
@@ -305,7 +305,7 @@ class MirrorCopier:
         raise ValueError(f"{key} belongs to no volume that is copied")
 
     def _open(self, url: str) -> ObjectStore:
-        """Raises ObjectStoreError."""
+        """The store at a URL, opened at its first use. Raises ObjectStoreError."""
         with self._opening:
             if url not in self._stores:
                 self._stores[url] = open_volume(url, self._block, previous=self._previous.get(url, ""))
@@ -383,7 +383,7 @@ class MirrorCopier:
             self._sleep(backoff.next())
 
     def _require_same_stores(self) -> None:
-        """Raises Replacement, so that nobody waits for ever at a store's former address, or for a volume that is gone."""
+        """Raise Replacement if a volume is gone or has another store, so that nobody waits for ever for the former one."""
         volumes = self._client.own_volumes()
         if any(map(self._places.get, self._places.keys() - {one.id for one in volumes if not one.destroyed})):
             raise Replacement("a volume was destroyed or moved")

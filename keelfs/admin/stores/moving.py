@@ -126,7 +126,7 @@ def _require_new_move(client: AdminClient, volume: admin_pb2.Volume, *, force: b
 def _finish(
     client: AdminClient, volume: admin_pb2.Volume, url: str, old: str, say: Callable[[str], None], settle_s: float
 ) -> Sameness:
-    """Steps 3 to 5. Returns whether the old store is the new one."""
+    """Complete a move to another store (steps 3 to 5). Returns whether the old store is the new one."""
     name = volume.name
     with closing(open_store(url, create=False)) as store:
         found = store_owner.compare(store, old, volume)

@@ -124,7 +124,7 @@ def _keep_for_backups(store: ObjectStore, prefix: str, former: Owner, owner: Own
 
 
 def take_ownership_at(client: AdminClient, volume: admin_pb2.Volume, effort: Effort = Effort.BY_ITSELF) -> None:
-    """As `take_ownership`, in the volume's store. Raises only ClientError."""
+    """Open the volume's store, and call `take_ownership` there. Raises only ClientError."""
     url = VolumeSettings.parse(volume.settings_json).store_url
     what = f"the store {url} of volume {volume.name} does not work"
     with store_errors(what), closing(open_store(url, create=False)) as store:
@@ -228,7 +228,7 @@ def compare(store: ObjectStore, url: str, volume: admin_pb2.Volume) -> Sameness:
 
 
 def may_have_data_in(store: ObjectStore, volume: admin_pb2.Volume) -> bool:
-    """False only if all of the volume's stores are known to be others."""
+    """Whether the volume may have data in this store. False only if all its stores are known to be others."""
     return any(compare(store, url, volume) is not Sameness.OTHER for url in store_urls(volume))
 
 
@@ -277,7 +277,7 @@ def _ask(owner: Owner, store: ObjectStore, tls: ClientTlsFiles | None = None) ->
 
 
 def _weight(found: _Finding) -> int:
-    """When nodes disagree, one that still has the volume counts most."""
+    """The rank of a finding, the lowest first: when nodes disagree, one that still has the volume counts most."""
     return (Fate.LIVES, Fate.GONE, Fate.SILENT).index(found.fate)
 
 

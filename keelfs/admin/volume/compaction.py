@@ -66,7 +66,7 @@ class CompactionReport:
         self._changed = SliceSet()  # of inode numbers, which are as dense as those of slices
 
     def add(self, files: set[int], gain: Gain) -> None:
-        """Data of these files was copied, if the gain says so."""
+        """Count these files as compacted, if the gain says that data was copied."""
         if gain.copied_bytes:
             self.compacted += sum(ino not in self._changed for ino in files)
             self._changed.update(files)
@@ -92,7 +92,7 @@ class Compaction:
         self._repacker = Repacker(compactor, settings.block_bytes, self.report.add, dry_run=dry_run)
 
     async def run(self, meta: MetaClient, start: Start, advance: Callable[[CompactionReport], None]) -> CompactionReport:
-        """See `compact`."""
+        """Compact the tree in as many walks as the packs need, and return the report."""
         await self._walk(meta, start, advance)
         self._is_first_walk = False
         while self._survey.next_walk():
@@ -199,7 +199,7 @@ class Rewriting(Compaction, abc.ABC):
 
 
 class Reencryption(Rewriting):
-    """For data that lacks the newest data key."""
+    """Rewrites the data that lacks the newest data key."""
 
     def __init__(
         self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, keyring: Keyring, *, dry_run: bool
@@ -215,7 +215,7 @@ class Reencryption(Rewriting):
 
 
 class CopyingSources(Rewriting):
-    """For data that is read in place. Only the store knows which slices these are."""
+    """Rewrites the data that is read in place. Only the store knows which slices these are."""
 
     def __init__(
         self, compactor: Compactor, service: MetaSliceService, settings: DataSettings, store: VolumeStore, *, dry_run: bool

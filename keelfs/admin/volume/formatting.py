@@ -53,7 +53,7 @@ def check_store(store: str, name: str) -> bool:
 
 
 def _probe(store: ObjectStore, url: str) -> None:
-    """A bucket's refusal names neither the variables nor the options that have caused it."""
+    """Probe a store. If a bucket refuses, name the credentials and options to check, which its own error does not."""
     try:
         store.probe()
     except ObjectStoreError as error:

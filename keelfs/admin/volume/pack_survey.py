@@ -48,7 +48,7 @@ class LiveRange(NamedTuple):
 
 
 class PackSurvey:
-    """See the module docstring. With `must_move`, it finds the slices of these extents instead, however large and full."""
+    """Finds the packs to repack. With `must_move`, it finds the slices of these extents instead, however large and full."""
 
     def __init__(self, settings: DataSettings, must_move: Callable[[SliceExtent], bool] | None = None) -> None:
         self._must_move = must_move

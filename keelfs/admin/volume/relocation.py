@@ -39,7 +39,7 @@ def move(
 
 
 def await_arrival(client: AdminClient, name: str, group: int, say: Callable[[str], None]) -> None:
-    """If the volume is on its way to this group, wait until it has arrived or the move is aborted. Raises ClientError."""
+    """Wait until a volume that is on its way to this group has arrived, or the move is aborted. Raises ClientError."""
     if destination(status := client.move_volume(name)) == group:
         _wait(client, name, status, say)
 
@@ -51,7 +51,7 @@ def rests_in(client: AdminClient, name: str, group: int) -> bool:
 
 
 def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
-    """A mirror that lacks the target would drop the volume, and the copies of its data."""
+    """Raise ClientError if a mirror lacks the target group: it would drop the volume, and the copies of its data."""
     sites = {one.site for one in client.of_volume(name).mirrors()}
     if sites and sites - {one.site for one in client.of_group(group).mirrors()}:
         raise ClientError(
@@ -61,8 +61,8 @@ def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
 
 
 def abort(client: AdminClient, name: str, *, force: bool) -> int:
-    """Returns the group that has the volume. Raises ClientError if it is too late. `force`: then end the move at the target,
-    without its source."""
+    """Abort a volume's move, and return the group that has it. Raises ClientError if it is too late. `force`: then end the move
+    at the target, without its source."""
     while (status := client.move_volume(name, abort=True, force=force)).phase not in (_AT_REST, _ARRIVED):
         time.sleep(_POLL_S)  # and ask again, because a new leader does not know of the request
     if status.phase == _ARRIVED:

@@ -53,10 +53,10 @@ class TrashSource(Protocol):
     assembles: bool
 
     def removed(self) -> Iterable[Removed]:
-        """Of entries with the same former place, the oldest comes first."""
+        """The entries of the trash. Of those with the same former place, the oldest comes first."""
 
     def directory_path(self, ino: int) -> bytes | None:
-        """With a trailing slash, unless it is the root; None if the directory no longer exists."""
+        """A directory's path, with a trailing slash unless it is the root; None if it no longer exists."""
 
     def directory(self, path: bytes) -> int: ...
 

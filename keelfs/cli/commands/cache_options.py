@@ -16,7 +16,7 @@ from keelfs.protos.group_limits import WEIGHT_MAX
 
 @dataclass(frozen=True, slots=True)
 class CacheOptions:
-    """The methods raise ClientError or typer.BadParameter."""
+    """The cache's options. The methods raise ClientError or typer.BadParameter."""
 
     heading: ClassVar[str] = "Block cache"
 

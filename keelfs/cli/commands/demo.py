@@ -127,7 +127,7 @@ def checksums(tree: Path) -> dict[str, str]:
 
 
 def compare(source: Path, copy: Path) -> None:
-    """Raises ClientError at a difference."""
+    """Compare a tree with its copy, and raise ClientError at a difference."""
     original, found = checksums(source), checksums(copy)
     wrong = sorted(name for name in original.keys() | found.keys() if original.get(name) != found.get(name))
     if wrong:
@@ -135,7 +135,7 @@ def compare(source: Path, copy: Path) -> None:
 
 
 def sqlite_rows(path: Path) -> None:
-    """A database in write-ahead mode, which needs shared memory maps and locks."""
+    """Fill a database in write-ahead mode, which needs shared memory maps and locks."""
     import sqlite3
 
     with contextlib.closing(sqlite3.connect(path)) as database:
@@ -146,7 +146,7 @@ def sqlite_rows(path: Path) -> None:
 
 
 def sqlite_check(path: Path) -> None:
-    """Raises ClientError when the database is not what was written."""
+    """Raise ClientError if the database is not what was written."""
     import sqlite3
 
     with contextlib.closing(sqlite3.connect(path)) as database:

@@ -77,7 +77,7 @@ def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> Non
 
 
 def _address(listen: str, options: GatewayOptions) -> tuple[str, int]:
-    """Raises ClientError if requests would cross a network in plain text by accident."""
+    """Parse --listen. Raises ClientError if requests would cross a network in plain text by accident."""
     try:
         host, port = split_address("listen", listen)
     except ServerError as error:

@@ -99,7 +99,7 @@ def gc(
 
 
 def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
-    """The progress is in inode numbers, which may have gaps."""
+    """Pass the pieces on, and show the progress in inode numbers, which may have gaps."""
     with progress("reading the metadata") as bar:
         task = bar.add_task("", total=0)
         for piece in pieces:

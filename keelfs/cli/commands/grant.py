@@ -146,7 +146,7 @@ def revoke(
 
 
 def require_nothing_lost(existing: Iterable[Grant], new: Grant, *, is_attached: bool = False) -> None:
-    """A forgotten option must not widen access. An option may get another value. Raises a usage error."""
+    """Raise a usage error if the new grant omits an option of the old one: a forgotten option must not widen access."""
     given = _options(new)
     old = next((_options(one) for one in existing if one.subject == new.subject), {})
     if lost := " ".join(f"{option} {value}".strip() for option, value in old.items() if option not in given):

@@ -84,8 +84,8 @@ def _junction_at(target: str) -> tuple[VolumeUrl, bytes]:
 
 
 def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list[Attached]:
-    """With `cross`: all volumes that are reached from a directory, each once. Otherwise the directory's own junctions, for
-    `say_stops`; none if the servers do not tell. Raises BelowJunction if the path itself leads through one."""
+    """The volumes attached below a directory: with `cross` all that it reaches, each once, otherwise its own junctions for
+    `say_stops` (none if the servers do not tell). Raises BelowJunction if the path itself leads through one."""
     try:
         return (reached if cross else own)(client, volume, path)
     except ClientError as error:
@@ -95,7 +95,7 @@ def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list
 
 
 def require_no_junction(client: AdminClient, volume: str, path: bytes) -> None:
-    """For commands whose calls do not look the path up. Raises BelowJunction, with which the command starts again (main.py)."""
+    """Raise BelowJunction if the path leads through one, so that the command starts again (main.py)."""
     if path:
         below(client, volume, path, cross=False)
 
@@ -132,7 +132,7 @@ def own(client: AdminClient, volume: str, path: bytes) -> list[Attached]:
 
 
 def reached(client: AdminClient, volume: str, path: bytes, *, is_lenient: bool = False) -> list[Attached]:
-    """`is_lenient`: only warn of an attached volume that does not exist. One without a grant is left out."""
+    """All volumes reached from a directory. `is_lenient`: only warn of a missing one, and omit one without a grant."""
     found, seen = own(client, volume, path), {volume}
     kept = []
     for one in found:  # it grows meanwhile

@@ -93,7 +93,7 @@ class SquashOptions:
     anon_gid: Annotated[int, typer.Option(help="Group ID of squashed users.", min=0, max=2**32 - 2)] = 65534
 
     def parsed(self) -> Squash:
-        """Raises ClientError."""
+        """Validate the options, and return the squash that they mean. Raises ClientError."""
         from keelfs.client.squash import WHO, Squash
 
         who = self.squash or settings().squash

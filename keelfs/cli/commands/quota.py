@@ -64,7 +64,7 @@ _KEPT = ("bytes", "inodes", "bytes_charged", "inodes_charged")
 
 
 def _whole_volume(target: str, admin_at: str) -> InodeLocation:
-    """For calls that name only the volume of a path."""
+    """The location of a target, checked for junctions, for calls that name only the volume of a path."""
     if (place := place_of(target)).path:
         with asked(target, admin_at) as client:
             junction.require_no_junction(client, place.volume, place.path)

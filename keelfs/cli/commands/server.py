@@ -41,7 +41,7 @@ BackgroundOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class AddressOptions:
-    """With `SecurityOptions`, these override the fields of node.json."""
+    """A node's addresses. With `SecurityOptions`, these override the fields of node.json."""
 
     heading: ClassVar[str] = "Addresses"
 
@@ -84,7 +84,7 @@ class LimitOptions:
     log_retain: Annotated[int, typer.Option(hidden=True)] = 128 << 20
 
     def applied_to(self, config: ServerConfig) -> ServerConfig:
-        """Raises ClientError."""
+        """The configuration with these limits. Raises ClientError."""
         site = settings()
         return replace(
             config,
@@ -114,7 +114,7 @@ class JobOptions:
     ] = "0"
 
     def applied_to(self, config: ServerConfig) -> ServerConfig:
-        """Raises ClientError."""
+        """The configuration with these options. Raises ClientError."""
         return replace(
             config,
             verify_interval_s=parse_duration(self.verify_interval),

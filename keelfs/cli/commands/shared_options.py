@@ -15,7 +15,7 @@ from keelfs.objects.volume_settings import DataAccess, Durability
 
 
 def _require_dashboard(wanted: bool) -> bool:
-    """Otherwise the server would start, and its dashboard would fail again and again in the background."""
+    """Check that the dashboard is installed, if wanted. Otherwise it would fail again and again in the background."""
     if wanted:
         extras.require("dashboard")
     return wanted
@@ -62,7 +62,7 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Write JSON.")]
 
 @dataclass(frozen=True, slots=True)
 class LogOptions:
-    """For commands that keep running."""
+    """The options of commands that keep running."""
 
     heading: ClassVar[str] = "Logging"
 
@@ -70,5 +70,5 @@ class LogOptions:
     log_format: Annotated[str, typer.Option(help="Log format: console or json.", show_default="console")] = ""
 
     def configure(self, **fields: object) -> None:
-        """`fields` are added to every record. Raises ClientError."""
+        """Set up logging, with `fields` added to every record. Raises ClientError."""
         configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, None, **fields)

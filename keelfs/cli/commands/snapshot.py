@@ -67,7 +67,7 @@ def create(target: PathArgument, name: _NameArgument, cross: CrossOption = False
     """Keep a directory tree as it is now, without copying it."""
 
     async def work(at: Snapshots) -> bool:
-        """Returns whether the volume has junctions."""
+        """Create the snapshot, and return whether the volume has junctions."""
         await at.create(os.fsencode(name))
         with contextlib.suppress(FsError):
             return bool(await at.meta.read(pb.Request(getxattr=pb.GetXattr(ino=at.meta.root, name=ANY_JUNCTIONS))))

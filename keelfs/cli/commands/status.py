@@ -43,7 +43,7 @@ def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusR
 
 
 def describe_groups(view: ClusterView, verdict: HealthVerdict, replies: Mapping[int, admin_pb2.StatusReply]) -> dict[str, Any]:
-    """The same for a cluster with several Raft groups."""
+    """The whole status of a cluster with several Raft groups as JSON."""
     groups = [{"group": one.group} | describe(one, cluster_view.judge(one), replies.get(one.group)) for one in view.groups]
     return describe(view, verdict, replies.get(view.group)) | {"groups": groups}
 
@@ -95,7 +95,7 @@ def _certificate_text(one: admin_pb2.StatusReply | admin_pb2.SessionStatus) -> s
 
 
 def _show_certificates(reply: admin_pb2.StatusReply) -> None:
-    """The sessions whose certificate expires soon or is of another CA than the node's."""
+    """Print the sessions whose certificate expires soon or is of another CA than the node's."""
     notable = [one for one in reply.sessions if one.certificate_expiring or one.ca not in ("", reply.ca)]
     if notable:
         rows = ((s.session, s.identity, _certificate_text(s)) for s in notable[:_SESSIONS_SHOWN])
@@ -171,7 +171,7 @@ def status(
 
 
 def _ask_groups(view: ClusterView, server: str) -> dict[int, admin_pb2.StatusReply]:
-    """At the leaders, where there are any: only they know the sessions."""
+    """The status of each Raft group, from its leader if it has one: only leaders know the sessions."""
     addresses = {one.group: one.leader_first for one in view.groups if one.nodes}
 
     def ask(number: int) -> admin_pb2.StatusReply:
@@ -210,7 +210,7 @@ def _group_row(view: ClusterView, reply: admin_pb2.StatusReply | None) -> tuple[
 
 
 def _cas_of(groups: Sequence[ClusterView]) -> list[CaUse]:
-    """A node trusts a CA only if all its processes do."""
+    """Merge the groups' uses of each CA. A node trusts a CA only if all its processes do."""
     found = []
     for name in dict.fromkeys(use.name for one in groups for use in one.cas):
         uses = [next((use for use in one.cas if use.name == name), CaUse(name, [], [], 0)) for one in groups]
@@ -254,7 +254,7 @@ def _show_cas(cas: Sequence[CaUse]) -> None:
 
 
 def _show_backups(volumes: Iterable[VolumeProtection]) -> None:
-    """What each volume would lose with the servers, and with the site."""
+    """Print what each volume would lose with the servers, and with the site."""
     columns = ("volume", "lost with the servers", "lost with the site", "rehearsed", "last earlier backup", "note")
     rows = [(it.volume, it.server_loss_text, it.site_loss_text, it.rehearsed_text, it.earlier_text, it.note) for it in volumes]
     if len(rows) > _BACKUPS_SHOWN:
@@ -349,7 +349,7 @@ def _show_lists(reply: admin_pb2.StatusReply) -> None:
 
 
 def show_sessions(sessions: Sequence[admin_pb2.SessionStatus]) -> None:
-    """The server has authenticated `identity`; `client` is how the mount describes itself."""
+    """Print the sessions. The server has authenticated `identity`; `client` is how the mount describes itself."""
     if sessions:
         emit_table(
             "",

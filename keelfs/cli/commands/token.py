@@ -182,7 +182,7 @@ def _excess(token: Token, live: Sequence[Grant]) -> str:
 
 
 def _replace(path: Path, text: str) -> None:
-    """A mount that reads the file meanwhile gets the old token or the new one. Only the owner can read it."""
+    """Replace a token file atomically, so that a mount reads the old token or the new one. Only the owner can read it."""
     if path.is_symlink() or (path.exists() and not path.is_file()):
         raise ClientError(f"{path} is not a regular file; leave out --out, and redirect stdout", exit_code=ExitCode.USAGE)
     try:

@@ -90,7 +90,7 @@ def _run(files: list[WarmupFile], action: CacheAction, jobs: int, report: Warmup
 
 
 def _confirm(files: list[WarmupFile], jobs: int, report: WarmupReport, *, group: bool) -> None:
-    """Later files may have pushed earlier ones out of the cache. This mount does not know what other members have evicted."""
+    """Check what is still cached, since later files may have evicted earlier ones. Other members' evictions are unknown."""
     if group or report.has_evicted:
         now = WarmupReport()
         _run(

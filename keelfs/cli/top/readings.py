@@ -23,7 +23,7 @@ _ELECTION_S: Final = 1.0  # a longer wait would leave an outdated view on the sc
 
 
 class Reading(NamedTuple):
-    """`view` is None if no node answers. `error`: why `overview` and `mounts` are empty."""
+    """One poll of the cluster. `view` is None if no node answers. `error`: why `overview` and `mounts` are empty."""
 
     time_s: float
     view: ClusterView | None
@@ -89,7 +89,7 @@ def describe(reading: Reading) -> dict[str, Any]:
 
 
 def _fields(message: Message) -> dict[str, Any]:
-    """Numbers stay numbers, unlike in protobuf's own JSON. An absent optional number is None."""
+    """Convert a message for JSON. Numbers stay numbers, unlike in protobuf's own. An absent optional number is None."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         if field.name == "counts":  # only for adding rates up

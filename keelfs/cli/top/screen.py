@@ -108,7 +108,7 @@ _MOUNTS: Final = (
 
 
 def _name_cell(name: str, cells: int) -> str:
-    """A long name loses its middle: both a host and the last part of a path matter."""
+    """Fit a name into its cell. A long one loses its middle: both a host and the last part of a path matter."""
     if cell_len(name) > cells:
         head, tail = name[: cells // 2], name[-cells:]
         while cell_len(head) + cell_len(tail) >= cells and (head or tail):
@@ -152,7 +152,7 @@ def _header(reading: Reading, volume: str) -> list[Text]:
 
 
 def _notes(reading: Reading, width: int) -> list[Text]:
-    """What is wrong comes first, then the advice."""
+    """The lines that say what is wrong, followed by the advice."""
     problems = [*(judge(reading.view).problems if reading.view is not None else ()), *filter(None, [reading.error])]
     problems += reading.missing
     hints = reading.overview.hints
@@ -183,7 +183,7 @@ def _shares(wanted: Sequence[int], available: int, weights: Sequence[int] = ()) 
 
 
 def lines_of(reading: Reading, volume: str, sort: str, width: int, height: int | None) -> list[Text]:
-    """`height` None: everything, and no help for the keys."""
+    """Lay out the screen. With `height` None: everything, and no help for the keys."""
     seen, mounts = reading.overview, reading.mounts.mounts
     header, notes = _header(reading, volume), _notes(reading, max(width, 10))
     operations = len(seen.at_mounts) + len(seen.at_leader) + len(seen.at_store)

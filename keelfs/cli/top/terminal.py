@@ -42,7 +42,7 @@ def _single_keys(fd: int) -> Iterator[None]:
 
 
 class LiveView:
-    """Standard input and output must be a terminal."""
+    """The interactive screen. Standard input and output must be a terminal."""
 
     def __init__(self, reader: ClusterPoller, volume: str, sort: str, interval_s: float) -> None:
         self._reader = reader
@@ -54,7 +54,7 @@ class LiveView:
         self._readings: queue.SimpleQueue[tuple[Reading, str] | Exception] = queue.SimpleQueue()
 
     def run(self, first: Reading) -> None:
-        """Until `q`. Raises KeyboardInterrupt for Ctrl-C, SIGTERM and SIGQUIT."""
+        """Show readings until the user presses `q`. Raises KeyboardInterrupt for Ctrl-C, SIGTERM and SIGQUIT."""
         for number in (signal.SIGTERM, signal.SIGQUIT):
             signal.signal(number, interrupt)
         self._readings.put((first, self._sort))

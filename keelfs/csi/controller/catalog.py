@@ -62,12 +62,12 @@ class CatalogEntry:
 
     @property
     def path(self) -> str:
-        """Of the data."""
+        """The path of the entry's data."""
         return joined(self.handle.directory, self.record.path)
 
     @property
     def is_in_snapshot(self) -> bool:
-        """True for a snapshot, and for the read-only claims that mount it."""
+        """Whether the data is in a snapshot, as for a snapshot itself and the read-only claims that mount it."""
         return in_snapshot(self.record.path)
 
     @property

@@ -42,7 +42,7 @@ class CsiHandle:
 
     @classmethod
     def parse(cls, text: str, kind: HandleKind) -> Self | None:
-        """None if the controller has never issued this ID, as for a static volume."""
+        """Parse an ID; None if the controller has never issued it, as for a static volume."""
         found = _FORM.fullmatch(text) if _fits(text) and text.isprintable() else None
         if found is None or found[3] != kind or {".", ".."} & set(found[2].split("/")):
             return None
@@ -50,12 +50,12 @@ class CsiHandle:
 
     @staticmethod
     def of_volume(name: str, parameters: ClassParameters) -> CsiHandle:
-        """Raises CsiError."""
+        """The handle of a new volume with this name. Raises CsiError."""
         plain = _plain(name)
         return _checked(CsiHandle(parameters.volume or _OWN + plain, parameters.directory, HandleKind.VOLUME, plain))
 
     def snapshot(self, name: str) -> CsiHandle:
-        """Of a snapshot of this volume. Raises CsiError."""
+        """The handle of a snapshot of this volume. Raises CsiError."""
         return _checked(CsiHandle(self.volume, self.directory, HandleKind.SNAPSHOT, _plain(name)))
 
     def __str__(self) -> str:
@@ -87,7 +87,7 @@ def _fits(text: str) -> bool:
 
 
 def _plain(name: str) -> str:
-    """Kubernetes' names stay as they are. The specification allows almost any text."""
+    """A name for a handle: Kubernetes' names unchanged, and others hashed. The specification allows almost any text."""
     if not _fits(name):
         raise CsiError(StatusCode.INVALID_ARGUMENT, f"a name has at most {_BYTES_MAX} bytes")
     return name if re.fullmatch(_NAME, name) else hashlib.sha256(name.encode()).hexdigest()[:40]

@@ -31,7 +31,7 @@ _log = get_logger(__name__)
 
 
 class _Source(NamedTuple):
-    """Of a list of quotas."""
+    """Where a list of quotas comes from."""
 
     secret_name: str
     secret_namespace: str
@@ -39,7 +39,7 @@ class _Source(NamedTuple):
 
 
 async def check_every(api: Api, interval_s: float) -> None:
-    """Until it is cancelled."""
+    """Check the claims at this interval, until cancelled."""
     while True:
         await asyncio.sleep(interval_s)
         try:
@@ -97,7 +97,7 @@ async def _paths(api: Api) -> dict[_Source, dict[str, str]]:
 
 
 async def _quotas(api: Api, source: _Source) -> dict[str, admin_pb2.Quota]:
-    """By path."""
+    """The quotas of a volume, by path."""
     found = await api.get(SECRET, source.secret_name, source.secret_namespace)
     with admin_of(secret.Secret.parse(secret.values(found) if found else {})) as admin:
         return await asyncio.to_thread(lambda: {os.fsdecode(one.path): one for one in admin.quotas(source.volume)})

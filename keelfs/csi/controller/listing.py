@@ -30,13 +30,13 @@ ENTRIES_MAX: Final = 10_000
 
 
 async def one(secret: Secret, handle: CsiHandle) -> list[csi.Snapshot]:
-    """Empty if the snapshot does not exist. Raises ClientError."""
+    """A list with this snapshot; empty if it does not exist. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         return await _existing(tree, [handle]) if tree else []
 
 
 async def every(secret: Secret) -> list[csi.Snapshot]:
-    """In the order of their IDs. Raises ClientError."""
+    """All snapshots that the Secret can reach, in the order of their IDs. Raises ClientError."""
     with admin_of(secret) as admin:
         tops = await asyncio.to_thread(_granted, admin)
     found: dict[str, csi.Snapshot] = {}

@@ -40,7 +40,7 @@ _log = get_logger(__name__)
 
 
 async def create(secret: Secret, wanted: volumes.VolumeRequest) -> volumes.Created:
-    """Raises ClientError."""
+    """Create a claim with a KeelFS volume of its own. Raises ClientError."""
     handle = wanted.handle
     if not await _is_own(secret, handle):
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {handle.volume} exists, and was not created for this claim")
@@ -98,7 +98,7 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
 
 
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
-    """The backups go before the objects, because a listed backup must be complete. The volume's record goes last: nothing else
+    """Destroy a volume: its backups, then its objects, then its record. A listed backup must be complete, and only the record
     would tell a repeated call where the objects are."""
     if (volume := _found(admin, name)) is None:
         return

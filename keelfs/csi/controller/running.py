@@ -22,7 +22,7 @@ _log = get_logger(__name__)
 
 
 async def run(path: Path, *, topology: bool, check_s: float, metrics: str) -> None:
-    """Until SIGTERM or SIGINT. `check_s`: between two checks of the claims; 0 = none. Raises ClientError."""
+    """Serve until SIGTERM or SIGINT. `check_s`: between two checks of the claims; 0 = none. Raises ClientError."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_THREADS))
     async with contextlib.AsyncExitStack() as stack:
         service, add = Controller(), csi_pb2_grpc.add_ControllerServicer_to_server

@@ -44,7 +44,7 @@ _LIST_SECRET: Final = (
 
 
 class Controller(csi_pb2_grpc.ControllerServicer):
-    """Every call raises ClientError."""
+    """The CSI controller service. Every call raises ClientError."""
 
     def __init__(self) -> None:
         self._operations = OneAtATime()
@@ -54,7 +54,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         await self._operations.close()
 
     async def _run(self, handle: CsiHandle, secret: Secret, operation: Callable[[], Awaitable[T]], namespace: str = "") -> T:
-        """Only a call that creates something names its namespace. The others have one share for each class's directory."""
+        """Run an operation in its tenant's share: that of its namespace if it creates something, else of its directory."""
         tenant = secret.servers, namespace or (handle.volume, handle.directory)
         return await self._operations.run(str(handle), lambda: self._shares.run(tenant, operation))
 
@@ -99,7 +99,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
     async def ValidateVolumeCapabilities(
         self, request: csi.ValidateVolumeCapabilitiesRequest, context: object
     ) -> csi.ValidateVolumeCapabilitiesResponse:
-        """Confirms the capabilities only, not the context and the parameters."""
+        """Confirm the capabilities only, not the context and the parameters."""
         require(request, "volume_id", "volume_capabilities")
         why = "; ".join({unsupported(one): None for one in request.volume_capabilities if unsupported(one)})
         handle = _handle(request.volume_id, HandleKind.VOLUME)
@@ -133,7 +133,7 @@ class Controller(csi_pb2_grpc.ControllerServicer):
         return csi.GetSnapshotResponse(snapshot=await snapshots.get(Secret.parse(request.secrets), handle))
 
     async def ListSnapshots(self, request: csi.ListSnapshotsRequest, context: object) -> csi.ListSnapshotsResponse:
-        """A token is the ID with which the next page begins."""
+        """List one page of snapshots. A token is the ID with which the next page begins."""
         if request.max_entries < 0:
             raise CsiError(StatusCode.INVALID_ARGUMENT, "max_entries is negative")
         if request.starting_token and not CsiHandle.parse(request.starting_token, HandleKind.SNAPSHOT):
@@ -209,7 +209,7 @@ def _require_supported(capabilities: Iterable[csi.VolumeCapability]) -> None:
 
 
 def _topology(given: ClassParameters, wanted: csi.TopologyRequirement) -> list[csi.Topology]:
-    """Every node can reach a volume. A class may still keep its pods where the caches are."""
+    """The topology of a new volume. Every node can reach it, but a class may keep its pods where the caches are."""
     if given.topology == "any":
         return []
     places = list(wanted.requisite) if given.topology == "allowed" else [*wanted.preferred, *wanted.requisite][:1]

@@ -32,7 +32,7 @@ class TenantShares:
         self._by_tenant: dict[Hashable, _Share] = {}
 
     async def run(self, tenant: Hashable, operation: Callable[[], Awaitable[T]]) -> T:
-        """Raises what the operation raises, or CsiError (ABORTED) if too many of this tenant wait."""
+        """Run an operation when its tenant has a turn. Raises CsiError (ABORTED) if too many of this tenant wait."""
         share = self._by_tenant.setdefault(tenant, _Share())
         if share.admitted >= ADMITTED_MAX:
             raise CsiError(StatusCode.ABORTED, f"{ADMITTED_MAX} similar operations are in progress; wait for the next attempt")

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 async def create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
-    """Raises ClientError, with a code that tells the snapshotter whether the snapshot may exist.
+    """Create a snapshot. Raises ClientError, with a code that tells the snapshotter whether the snapshot may exist.
 
     After RESOURCE_EXHAUSTED, UNAVAILABLE or ABORTED, the snapshotter lets nobody delete the VolumeSnapshot. After any other
     code, it deletes the VolumeSnapshot without a call of DeleteSnapshot."""
@@ -52,7 +52,7 @@ async def _create(secret: Secret, source: CsiHandle, name: str) -> csi.Snapshot:
 
 
 async def get(secret: Secret, handle: CsiHandle) -> csi.Snapshot:
-    """Raises ClientError."""
+    """Describe a snapshot. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is None:
             raise catalog.not_found(str(handle), handle.kind)

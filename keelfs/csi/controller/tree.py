@@ -59,7 +59,7 @@ _REFUSALS: Final = {
 
 
 class ControllerTree:
-    """Every method raises ClientError. With the code UNAVAILABLE, a change may have taken effect."""
+    """The controller's access to a directory tree. Methods raise ClientError; after UNAVAILABLE, a change may have happened."""
 
     def __init__(self, session: MetaClient, admin: AdminClient) -> None:
         self.volume = session.url.volume
@@ -77,7 +77,7 @@ class ControllerTree:
         return self._session.root
 
     async def child(self, parent: int, name: str) -> AttrFields | None:
-        """Whatever has this name, if anything."""
+        """The attributes of a directory's entry; None if there is none."""
         found = await self._ask(pb.Request(lookup=pb.Lookup(parent=parent, name=name.encode(), cred=_ROOT)), *GONE)
         return found and Attr(found.attr).fields
 
@@ -92,7 +92,7 @@ class ControllerTree:
         return ino
 
     async def first_names(self, ino: int) -> set[bytes]:
-        """Enough of a listing to tell whether a directory is almost empty."""
+        """The first few names in a directory: enough to tell whether it is almost empty."""
         page = await self._ask(pb.Request(readdir=pb.ReadDir(ino=ino, limit=8, cred=_ROOT)), *GONE)
         return {entry.name for entry in page.entries} if page else set()
 
@@ -118,12 +118,12 @@ class ControllerTree:
         return found.ino
 
     async def clone(self, source: int, parent: int, name: str) -> None:
-        """Does nothing if the name exists, or the source is gone."""
+        """Clone an inode to a new name, unless the name exists or the source is gone."""
         request = pb.Request(clone=pb.Clone(ino=source, parent=parent, name=name.encode(), cred=pb.Cred(enforce=True)))
         await self._change(request, errno.EEXIST, *GONE, limit_s=None)
 
     async def move(self, parent: int, name: str, to: int, new_name: str) -> None:
-        """Does nothing if the new name exists, or the old one is gone."""
+        """Rename an entry, unless the new name exists or the old one is gone."""
         names = {"name": name.encode(), "name2": new_name.encode()}
         request = pb.Request(rename=pb.Rename(parent=parent, parent2=to, flags=RENAME_NOREPLACE, cred=_ROOT, **names))
         await self._change(request, errno.EEXIST, *GONE)
@@ -138,7 +138,7 @@ class ControllerTree:
         return found.data if found else b""
 
     async def set_xattr(self, ino: int, name: bytes, value: bytes, *expected: int, once: bool = False) -> None:
-        """`once`: an existing value stays. `expected`: errnos to ignore."""
+        """Set an extended attribute. `once`: an existing value stays. `expected`: errnos to ignore."""
         change = pb.SetXattr(ino=ino, name=name, value=value, flags=XATTR_CREATE if once else 0, cred=_ROOT)
         await self._change(pb.Request(setxattr=change), errno.EEXIST, *expected)
 
@@ -160,12 +160,12 @@ class ControllerTree:
                 raise
 
     async def snapshot(self, path: str, name: str) -> pb.SnapshotInfo | None:
-        """Of the directory that has this path, or had it."""
+        """The named snapshot of the directory that has this path, or had it."""
         snapshots = Snapshots(self._session, _ROOT, f"/{path}".encode(), await self.find(path))
         return await self._answer(snapshots.find(name.encode()), GONE, _STEP_S)
 
     async def create_snapshot(self, path: str, ino: int, name: str) -> None:
-        """Does nothing if the name exists, or the directory is gone or has a real entry `.snapshots`."""
+        """Create a snapshot, unless the name exists, or the directory is gone or has a real entry `.snapshots`."""
         create = pb.CreateSnapshot(ino=ino, name=name.encode(), path=f"/{path}".encode(), cred=_ROOT)
         await self._change(pb.Request(create_snapshot=create), errno.EEXIST, *GONE)
 
@@ -173,7 +173,7 @@ class ControllerTree:
         await self._change(pb.Request(hold_snapshot=pb.HoldSnapshot(number=number, hold=_HOLD, cred=_ROOT)))
 
     async def delete_snapshot(self, number: int) -> None:
-        """Releases only the controller's own hold. A missing snapshot is no error."""
+        """Release the controller's own hold on a snapshot, and delete it. A missing snapshot is no error."""
         release = pb.HoldSnapshot(number=number, hold=_HOLD, release=True, cred=_ROOT)
         await self._change(pb.Request(hold_snapshot=release), *GONE)
         await self._change(pb.Request(delete_snapshot=pb.DeleteSnapshot(number=number, cred=_ROOT)), *GONE)
@@ -185,7 +185,7 @@ class ControllerTree:
         return await self._answer(self._session.read(request), expected, _STEP_S)
 
     async def _answer(self, coming: Awaitable[T], expected: tuple[int, ...], limit_s: float | None) -> T | None:
-        """None after an expected errno."""
+        """Await an answer, and turn a failure into CsiError. None after an expected errno."""
         try:
             async with asyncio.timeout(limit_s):
                 return await coming
@@ -201,7 +201,7 @@ class ControllerTree:
 
 @contextlib.contextmanager
 def admin_of(secret: Secret) -> Iterator[AdminClient]:
-    """Its calls block. Raises ClientError."""
+    """Yield an admin client for a Secret. Its calls block. Raises ClientError."""
     with secret.files() as files, _admin(secret, files) as admin:
         yield admin
 
@@ -213,7 +213,7 @@ def _admin(secret: Secret, files: ClientTlsFiles | None) -> contextlib.closing[A
 
 @contextlib.asynccontextmanager
 async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[ControllerTree | None]:
-    """None if the volume or the directory does not exist. Raises ClientError."""
+    """Open a session in a volume's directory; None if either does not exist. Raises ClientError."""
     with secret.files() as files, _admin(secret, files) as admin:
         session = await _attached(secret, volume, top, ConnectionSecurity(files.context() if files else None, secret.insecure))
         if session is None:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Capacity:
-    """In bytes; 0 = not given."""
+    """The requested range of a claim's size, in bytes; 0 = not given."""
 
     least: int
     most: int
@@ -48,7 +48,7 @@ class Capacity:
         return self.least or self.most
 
     def allows(self, quota: int) -> bool:
-        """`quota`: 0 = no limit."""
+        """Whether a quota is within the requested range. A quota of 0 means no limit."""
         return self.least <= quota <= (self.most or quota) if quota else not self.most
 
 
@@ -96,7 +96,7 @@ def path_for(handle: CsiHandle, parameters: ClassParameters, metadata: Mapping[s
 
 
 async def create(secret: Secret, wanted: VolumeRequest) -> Created:
-    """Raises ClientError."""
+    """Create a claim's directory, from the nearest existing directory above it. Raises ClientError."""
     handle = wanted.handle
     top = posixpath.commonpath([handle.directory, (wanted.source or handle).directory])
     async with opened(secret, handle.volume, top) as tree:
@@ -118,7 +118,7 @@ async def create(secret: Secret, wanted: VolumeRequest) -> Created:
 
 
 async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
-    """Never lowers the quota; returns it. A default limit of inodes grows with it. Raises ClientError."""
+    """Raise the quota if necessary, and return it. A default limit of inodes grows with it. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         entry, ino = await catalog.existing(tree, handle)
         assert tree is not None
@@ -135,7 +135,7 @@ async def expand(secret: Secret, handle: CsiHandle, capacity: Capacity) -> int:
 
 
 async def delete(secret: Secret, handle: CsiHandle) -> None:
-    """Of a volume or a snapshot. A missing one is no error. Raises ClientError."""
+    """Delete a volume or a snapshot. A missing one is no error. Raises ClientError."""
     async with opened(secret, handle.volume, handle.directory) as tree:
         if tree is not None:
             await catalog.erase(tree, handle)
@@ -167,7 +167,7 @@ async def _create(tree: ControllerTree, wanted: VolumeRequest) -> Created:
 
 
 async def _snapshot_to_mount(tree: ControllerTree, wanted: VolumeRequest) -> CatalogEntry | None:
-    """A class with another directory gets a clone: its mounts may have no grant for the snapshot."""
+    """The snapshot that a read-only claim mounts. None for a class with another directory, which may lack a grant."""
     source = wanted.source
     if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
         return None

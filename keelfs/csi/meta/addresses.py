@@ -9,7 +9,7 @@ CLIENT_PORT, ADMIN_PORT, PEER_PORT = 7420, 7421, 7422
 
 
 def pod(number: int) -> str:
-    """Also the name of its node and of its own Service."""
+    """The name of a metadata pod, which is also that of its node and of its own Service."""
     return f"{NAME}-{number}"
 
 

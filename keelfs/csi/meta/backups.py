@@ -57,7 +57,7 @@ class FoundArchive(NamedTuple):
 
 
 def ticket_of(archive: Archive) -> str:
-    """Only a timeline with a base counts, because an interrupted restore has begun one too. Raises ObjectStoreError."""
+    """The ticket of the newest timeline with a base: an interrupted restore has begun one too. Raises ObjectStoreError."""
     newest = max([one.timeline for one in archive.bases(FIRST)], default="0")
     return f"{archive.id}-{int(newest.partition('-')[0])}"
 

@@ -33,12 +33,12 @@ class WantedSecrets:
 
     @property
     def identities(self) -> dict[str, str]:
-        """By the name of their Secret."""
+        """The clients' identities, by the name of their Secret."""
         return {ADMIN: "admin", "keelfs-csi": DRIVER_IDENTITY} | {f"keelfs-client-{name}": name for name in self.clients}
 
     @property
     def secrets(self) -> list[str]:
-        """In the order in which to write them: an interrupted run must not leave the nodes' Secret without the CA's."""
+        """The Secrets' names in writing order: an interrupted run must not leave the nodes' Secret without the CA's."""
         return [CA, addresses.NAME, *self.identities]
 
 
@@ -81,7 +81,7 @@ class _Issuer:
         self._signer = certificates.load_ca(directory)[0]
 
     def renewed(self, old: Mapping[str, str], stem: str, identity: str, hosts: Sequence[str] = ()) -> dict[str, str]:
-        """STEM.crt and STEM.key, or nothing if those in `old` are good. With `hosts`, they are for a node."""
+        """Issue STEM.crt and STEM.key, unless those in `old` are good. With `hosts`, they are for a node."""
         if f"{stem}.key" in old and self._is_good(old.get(f"{stem}.crt", "")):
             return {}
         if hosts:

@@ -42,8 +42,8 @@ def settings_of(pod: str, namespace: str, certs: Path) -> NodeSettings:
 
 
 def prepare(data: Path, node: NodeSettings, others: str, admin: ClientTlsFiles | None, first: First | None) -> str:
-    """One attempt; returns what was done. `others`: an administration address of the cluster. `first`: None for the other
-    pods. Raises ClientError."""
+    """Try once to prepare a pod's data directory, and return what was done. `others`: an administration address of the cluster.
+    `first`: None for the other pods. Raises ClientError."""
     unfinished = data.with_name(f"{data.name}.joining")
     if unfinished.exists():  # no server has run on this directory
         shutil.rmtree(data, ignore_errors=True)
@@ -90,7 +90,7 @@ def _require_empty(data: Path) -> None:
 
 
 def _mark(path: Path, *, present: bool) -> None:
-    """Durably: a mark that came back after a power loss would cost the node its data."""
+    """Create or remove a mark durably: one that came back after a power loss would cost the node its data."""
     if present:
         path.touch()
     else:

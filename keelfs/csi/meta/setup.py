@@ -47,7 +47,7 @@ async def set_up(
     operator: str,
     groups: int = 1,
 ) -> None:
-    """Without a `volume`, only the Secrets and the record. `operator`: one of the clients, or empty. Raises ClientError."""
+    """Set up a cluster; without a `volume`, only Secrets and record. `operator`: a client, or "". Raises ClientError."""
     kubernetes = api.Api.connect("setup")
     try:
         secrets = await _write_secrets(kubernetes, issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days))
@@ -111,7 +111,7 @@ async def _record(kubernetes: api.Api, cluster_id: str) -> None:
 
 
 async def set_up_backups(kubernetes: api.Api, cluster: AdminClient, volume: str, values: backups.Values) -> None:
-    """The Secret has the recovery key before the cluster learns it. Raises ClientError."""
+    """Turn backups on. The Secret has the recovery key before the cluster learns it. Raises ClientError."""
     await asyncio.to_thread(_make_stores, values.stores[:1], volume)
     await asyncio.to_thread(backups.turn_on, cluster, values, await backups.recovery_key(kubernetes, cluster))
 
@@ -135,7 +135,7 @@ def _advising() -> Iterator[None]:
 
 
 async def add_groups(kubernetes: api.Api, cluster: AdminClient, count: int) -> None:
-    """Until the cluster has `count` Raft groups. Raises ClientError, also if it has more."""
+    """Add Raft groups until the cluster has `count`. Raises ClientError, also if it has more."""
     known = len(await asyncio.to_thread(cluster.groups, at_leader=True)) or 1
     if known > count:
         raise ClientError(f"the cluster has {known} Raft groups, but the pods have ports for {count}; set meta.groups={known}")
@@ -161,7 +161,7 @@ def _is_updated(found: api.Json | None) -> bool:
 
 
 def _finalize(cluster: AdminClient) -> None:
-    """The first volume would do that too, but not while a pod has joined and its server has yet to start."""
+    """Finalize the format. The first volume would too, but not while a pod has joined and its server has yet to start."""
     until_s = time.monotonic() + _WAIT_S
     while True:
         try:

@@ -18,7 +18,7 @@ _PATTERN: Final = "mount-" + "[0-9a-f]" * 32
 
 
 def prepare(settings: MountSettings, record: NodeMountRecord) -> None:
-    """Raises OSError."""
+    """Create a mount's cache directory on the node, if it uses a hostPath. Raises OSError."""
     kind, _, where = settings.cache.partition(":")
     if kind == "hostPath":
         path = Path(where, record.cache_name)

@@ -79,7 +79,7 @@ def warm(root: str, paths: list[str]) -> int:
 
 
 def _read(directory: int, name: str, depth: int) -> int:
-    """Not with os.fwalk, which opens the target of a link before it skips it. That may be a device of the node."""
+    """Warm up a file or tree, and return its bytes. os.fwalk would open a link's target, which may be a device."""
     total = 0
     with contextlib.suppress(OSError):
         file = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory)

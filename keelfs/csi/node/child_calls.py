@@ -32,7 +32,7 @@ class ChildCall:
         return self._task.done()
 
     async def result(self) -> Any:
-        """Raises ClientError with the call's errno; ETIMEDOUT at the limit."""
+        """Wait for the call's result. Raises ClientError with the call's errno; ETIMEDOUT at the limit."""
         await asyncio.wait([self._task], timeout=self._limit_s)
         answer = self._task.result() if self._task.done() else {}
         if "result" in answer:

@@ -21,7 +21,7 @@ _log = get_logger(__name__)
 
 
 class Cluster:
-    """As one node sees it. `kubelet`: its URL; empty = ask the API server instead. Methods raise ApiError."""
+    """Kubernetes as one node sees it. `kubelet`: its URL; empty = ask the API server instead. Methods raise ApiError."""
 
     def __init__(self, client: Api, node_name: str, kubelet: str) -> None:
         self.namespace = client.namespace
@@ -66,12 +66,12 @@ class Cluster:
         return known()
 
     async def mount_pod(self, name: str) -> Json | None:
-        """None if it does not exist. Only the API server knows a pod that is not scheduled yet."""
+        """The mount pod with this name, or None. Only the API server knows a pod that is not scheduled yet."""
         found = next((pod for pod in await self.own_pods() if pod["metadata"]["name"] == name), None)
         return found or await self._api.get(api.POD, name, self.namespace)
 
     async def create_pod(self, pod: Json) -> str:
-        """Returns its UID. It is no error if the pod exists."""
+        """Create a pod unless it exists, and return its UID."""
         # `kubectl drain` refuses pods without a controller. A Node that registers again has another UID, and Kubernetes
         # deletes the pods that name the old one.
         owner = {"apiVersion": "v1", "kind": "Node", "name": self._node_name, "uid": (await self.node())["uid"]}
@@ -96,11 +96,11 @@ class Cluster:
         return bool(names)
 
     async def delete_pod(self, name: str) -> None:
-        """Of a mount pod that holds no data, so it needs no time to end."""
+        """Delete a mount pod that holds no data, and so needs no time to end."""
         await self._api.delete(api.POD, name, self.namespace, grace_s=1)
 
     async def warn(self, pod: dict[str, str], reason: str, message: str) -> None:
-        """Raises nothing."""
+        """Post a warning event about a pod. Raises nothing."""
         await self._api.event({"apiVersion": "v1", "kind": "Pod", "metadata": pod}, reason, message, warning=True)
 
     async def secret_of(self, volume: str) -> tuple[str, str] | None:

@@ -29,7 +29,7 @@ _OOM_KILLS: Final = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 class PodGroup:
-    """A group that does not exist yet, or no longer, is no error."""
+    """A pod's control group. A group that does not exist yet, or no longer, is no error."""
 
     def __init__(self, root: Path, uid: str) -> None:
         self._cpu_root, self._memory_root = (root / name if os.path.isdir(root / name) else root for name in ("cpu", "memory"))

@@ -42,7 +42,7 @@ class Credentials:
 
     @classmethod
     def parse(cls, values: Mapping[str, str]) -> Self:
-        """Raises ClientError."""
+        """Parse the values of a Secret. Raises ClientError."""
         return cls(Secret.parse(values), dict(values))
 
     @classmethod
@@ -55,7 +55,7 @@ class Credentials:
         write_private(path, json.dumps(self._values))
 
     def token(self, host: Host, record: NodeMountRecord) -> str:
-        """Empty without TLS. Raises ClientError."""
+        """Sign a token for a mount; empty without TLS. Raises ClientError."""
         if self.secret.insecure:
             return ""
         read_only = CsiMountOptions.parse(record.options).for_kernel().read_only
@@ -63,12 +63,12 @@ class Credentials:
         return self.secret.token(record.volume, record.path, label, now_s, ttl_s, read_only=read_only, attached=record.attached)
 
     def identity(self, host: Host, record: NodeMountRecord) -> str:
-        """A running mount cannot change it. Raises ClientError."""
+        """The identity in the mount's tokens, which a running mount cannot change. Raises ClientError."""
         token = self.token(host, record)
         return token and tokens.parse(token).identity
 
     def expires_s(self, host: Host, record: NodeMountRecord) -> float:
-        """Of the certificate, since the epoch. Raises ClientError."""
+        """The certificate's expiry, in seconds since the epoch. Raises ClientError."""
         token = self.token(host, record)
         return min(one.not_valid_after_utc.timestamp() for one in tokens.parse(token).chain) if token else float("inf")
 

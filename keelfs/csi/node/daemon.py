@@ -62,7 +62,7 @@ async def running(host: Host, topology_keys: Sequence[str] = (), metrics: str = 
 
 
 async def _repeat(job: Callable[[], Awaitable[None]], every_s: float) -> None:
-    """The pauses vary, so that thousands of nodes do not ask at once."""
+    """Run a job again and again, and log its errors. The pauses vary, so that thousands of nodes do not ask at once."""
     known, failures = "", 0
     while True:
         try:

@@ -22,7 +22,7 @@ _UPGRADE_EVERY_S: Final = 3.0
 
 @dataclass(frozen=True, slots=True)
 class Times:
-    """In seconds."""
+    """The node plugin's timeouts and intervals, in seconds."""
 
     stage_s: float = 45.0  # a call waits for a mount pod. The kubelet gives up after 120 s
     unstage_s: float = 20.0  # a call waits until the data is stored; the mount then goes on alone
@@ -37,7 +37,7 @@ class Times:
 
 @dataclass(slots=True)
 class Host:
-    """`key_dir` holds the Secrets of running mounts, and should be in memory."""
+    """The node on which the plugin runs. `key_dir` holds the Secrets of running mounts, and should be in memory."""
 
     name: str
     kubelet_dir: Path
@@ -75,7 +75,7 @@ class Host:
         self._text = None
 
     def may_upgrade(self) -> bool:
-        """Mounts take turns, because each needs two pods for a moment."""
+        """Take the next turn to upgrade a mount, if it is due. Mounts take turns, as each needs two pods for a moment."""
         if time.monotonic() < self._upgrade_s:
             return False
         self._upgrade_s = time.monotonic() + _UPGRADE_EVERY_S

@@ -56,7 +56,7 @@ _log = get_logger(__name__)
 
 
 class NodeMount:
-    """`credentials`: None if the key directory has lost them."""
+    """One mount on this node. `credentials` is None if the key directory has lost them."""
 
     def __init__(self, host: Host, home: Path, record: NodeMountRecord) -> None:
         self.record = record
@@ -81,7 +81,7 @@ class NodeMount:
         write_private(self.home / RECORD, self.record.model_dump_json())
 
     def use(self, credentials: Credentials) -> None:
-        """Raises ClientError and OSError."""
+        """Save new credentials, and hand them to the mount pod. Raises ClientError and OSError."""
         credentials.save(self._host.key_dir / self.home.name)
         self.credentials = credentials
         if self._mounted:
@@ -132,7 +132,7 @@ class NodeMount:
         return found is not None and self._mounted is not None and found.device == self._mounted.device
 
     async def bind(self, staged: Staged, target: str) -> None:
-        """Raises ClientError."""
+        """Bind a staged volume to one of its targets, unless it is bound already. Raises ClientError."""
         if target in staged.targets and not self.is_bound(target):
             await ChildCall(child.bind, self.mountpoint, staged.path, target, staged.targets[target].read_only).result()
 
@@ -168,7 +168,7 @@ class NodeMount:
             self._state.drop_spare()
 
     async def _step(self) -> bool:
-        """Returns whether the mount has ended."""
+        """Do one round of upkeep, and return whether the mount has ended."""
         try:
             if not self._state.has_spare:
                 await self._state.fetch_spare()

@@ -134,7 +134,7 @@ def _add_options(pod: Json, options: PodOptions) -> None:
 
 
 def digest_of(pod: Json, secret: Secret) -> str:
-    """Changes when the mount needs another pod, or other keys of the bucket."""
+    """A digest that changes when the mount needs another pod, or other keys of the bucket."""
     return digest(pod["spec"], pod["metadata"]["labels"], pod["metadata"]["annotations"], secret.store_variables)
 
 
@@ -157,7 +157,7 @@ def _variables(secret: Secret) -> dict[str, str]:
 
 
 def _resources(settings: MountSettings) -> Json:
-    """A request is 0 unless it is given. It would otherwise equal the limit, and the pod would not fit on a full node."""
+    """The pod's resources. A request defaults to 0: otherwise it would equal the limit, and not fit on a full node."""
     limits = {"cpu": settings.mount_cpu_limit, "memory": settings.mount_memory_limit}
     return {
         "requests": {"cpu": settings.mount_cpu_request or "0", "memory": settings.mount_memory_request or "0"},
@@ -168,7 +168,7 @@ def _resources(settings: MountSettings) -> Json:
 def _volumes(
     settings: MountSettings, record: NodeMountRecord, state: Path, key_dir: Path | None
 ) -> tuple[list[Json], list[Json]]:
-    """Those of the pod, and their mounts in the container."""
+    """The pod's volumes, and their mounts in the container."""
     cache, cache_mount = _cache(settings, record.cache_name)
     volumes: list[Json] = [
         {"name": "state", "hostPath": {"path": str(state), "type": "Directory"}},
@@ -211,7 +211,7 @@ def unschedulable(pod: Json) -> str:
 
 
 def trouble(pod: Json) -> Trouble | None:
-    """None if the pod's status shows no failure."""
+    """The failure that the pod's status shows, if any."""
     if why := unschedulable(pod):
         return Trouble(Cause.NO_CAPACITY, f"the mount pod does not fit on its node ({why.partition('. ')[0][:300]}); {_FULL}")
     container, where = _container(pod), f"{pod['metadata']['name']} -n {pod['metadata']['namespace']}"
@@ -232,5 +232,5 @@ def trouble(pod: Json) -> Trouble | None:
 
 
 def _container(pod: Json) -> Json:
-    """Its status. A webhook may have added other containers."""
+    """The status of the mount's own container. A webhook may have added others."""
     return next((one for one in pod.get("status", {}).get("containerStatuses", ()) if one["name"] == _CONTAINER), {})

@@ -30,7 +30,7 @@ _log = get_logger(__name__)
 
 
 class Mounts:
-    """Each runs in a task until it has ended."""
+    """All mounts on this node. Each runs in a task until it has ended."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -76,7 +76,7 @@ class Mounts:
         return mount
 
     async def release(self, mount: NodeMount, volume_id: str, wait_s: float = 0.0) -> None:
-        """The mount ends after its last volume. Waits for that at most `wait_s`."""
+        """Remove a volume from its mount. After the last one the mount ends; wait for that at most `wait_s`."""
         del mount.record.volumes[volume_id]
         mount.save()
         if not mount.record.volumes and wait_s:
@@ -105,7 +105,7 @@ class Mounts:
                 await self._follow_secret(mount, read)
 
     async def _follow_secret(self, mount: NodeMount, read: _Secrets) -> str:
-        """Returns why the mount keeps its old Secret, as the end of a sentence."""
+        """Give a mount the current values of its Secret. Returns why it keeps the old ones, as the end of a sentence."""
         try:
             if (name := await self._secret_name(mount)) is not None:
                 if name not in read:
@@ -119,7 +119,7 @@ class Mounts:
         return ""
 
     async def _secret_name(self, mount: NodeMount) -> tuple[str, str] | None:
-        """CSI calls do not name the Secret. The kubelet's target paths end with PERSISTENT_VOLUME/mount."""
+        """Find a mount's Secret, which CSI calls do not name, by a target path: it ends with PERSISTENT_VOLUME/mount."""
         target = next((target for staged in mount.record.volumes.values() for target in staged.targets), None)
         if mount.record.key not in self._secret_names and target is not None:
             self._secret_names[mount.record.key] = await self._host.cluster.secret_of(Path(target).parent.name)

@@ -89,7 +89,7 @@ class PodReconciler:
 
     @property
     def message(self) -> str:
-        """Of the trouble; empty if there is none."""
+        """The message about the current trouble; empty if there is none."""
         return self.trouble.message if self.trouble else ""
 
     def suffers(self, cause: Cause) -> bool:
@@ -104,7 +104,7 @@ class PodReconciler:
         await self._delete(self._record.earlier_pods)
 
     async def _keep_weights(self, holder: str) -> None:
-        """systemd may reset a pod's CPU weight. An earlier pod needs it too while its successor waits."""
+        """Raise the pods' CPU weight, which systemd may reset. An earlier pod needs it too while its successor waits."""
         if holder and holder not in self._groups and holder in (self._record.pod, *self._record.earlier_pods):
             pod = await self._host.cluster.mount_pod(holder)
             self._groups[holder] = PodGroup(self._host.cgroup_root, pod["metadata"]["uid"]) if pod else None
@@ -114,7 +114,7 @@ class PodReconciler:
                 self._groups[name] = None
 
     def _notice_oom_kills(self) -> None:
-        """The pod's status does not show a killed worker."""
+        """Report new OOM kills in the pod's cgroup. The pod's status does not show a killed worker."""
         if group := self._groups.get(self._record.pod):
             before, self._newest.oom_kills = self._newest.oom_kills, group.oom_kills()
             if before is not None and self._newest.oom_kills > before:
@@ -143,7 +143,7 @@ class PodReconciler:
         return await self._host.cluster.delete_placeholder()
 
     async def _replace(self, wanted: Json, wanted_digest: str, holder: str) -> bool:
-        """Returns whether there is a new pod."""
+        """Create the next mount pod unless a retry is not due yet, and return whether there is a new one."""
         record, now_s = self._record, time.monotonic()
         retry = _UPGRADE_RETRY if holder and not self._state.is_leaving(holder) else _RETRY
         if self._failures and now_s < self._created_s + retry.delay_s(self._failures):

@@ -34,7 +34,7 @@ class Staged(BaseModel):
 
 
 class NodeMountRecord(BaseModel):
-    """Fields that a later version adds need defaults, and an earlier version ignores them."""
+    """A mount's saved record. Fields that a later version adds need defaults, and an earlier version ignores them."""
 
     key: str  # equal for volumes that may share a mount
     owner: str  # like the key, but it outlasts a new Secret where possible; it names the user and the cache

@@ -53,7 +53,7 @@ _log = get_logger(__name__)
 
 
 class NodeService(csi_pb2_grpc.NodeServicer):
-    """One call at a time stages or unstages a volume, and one works on a target."""
+    """The CSI node service. One call at a time stages or unstages a volume, and one works on a target."""
 
     def __init__(self, host: Host, mounts: Mounts, topology_keys: Sequence[str]) -> None:
         self._host = host
@@ -187,7 +187,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     def _admit(
         self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: PublishTarget
     ) -> tuple[NodeMount, Staged]:
-        """Raises CsiError unless the volume may be published at `path`."""
+        """The mount and the staged volume to publish. Raises CsiError unless it may be published at `path`."""
         mount = self._mounts.of(request.volume_id)
         staged = mount.record.volumes[request.volume_id] if mount else None
         if mount is None or staged is None or not staged.ready or staged.staging_path != request.staging_target_path:
@@ -205,7 +205,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return mount, staged
 
     async def _has_user_namespace(self, uid: str) -> bool:
-        """False if it is not known."""
+        """Whether the pod has a user namespace of its own. False if that is not known."""
         pod = await self._host.cluster.pod(uid)
         return pod is not None and pod["spec"].get("hostUsers") is False
 
@@ -218,7 +218,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return csi.NodeUnpublishVolumeResponse()
 
     async def _unpublish(self, volume_id: str, path: str) -> None:
-        """Also removes a target that no record names, as after a reboot. Leaves those of other volumes and drivers alone."""
+        """Unmount and remove a target, even one that no record names. Leave those of other volumes and drivers alone."""
         owners = {key for mount in self._mounts for key, staged in mount.record.volumes.items() if path in staged.targets}
         found = mounted_at(path)
         if found is not None and (found.fstype != FS_TYPE or (owners and volume_id not in owners)):
@@ -260,7 +260,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
         return answer
 
     def _usage(self, volume_id: str, mount: NodeMount, staged: Staged) -> ChildCall:
-        """All pods of a volume share one call, so a mount that does not answer holds up only one process."""
+        """The call for a volume's usage. All its pods share one, so a mount that hangs holds up only one process."""
         began_s, call = self._usages.get(volume_id, (0.0, None))
         if call is None or (call.has_ended and time.monotonic() > began_s + self._host.times.usage_s):
             call = ChildCall(child.usage, mount.mountpoint, staged.path, limit_s=self._host.times.usage_s)
@@ -269,7 +269,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
 
 
 def _require_same(record: NodeMountRecord, staged: Staged, wanted: NodeMountRecord, asked: Staged) -> None:
-    """Options and settings may differ: they can change while a volume is in use, and a restarted kubelet stages it again."""
+    """Raise CsiError if the volume is staged differently. Options and settings may differ, as they can change meanwhile."""
     is_same_use = (staged.staging_path, staged.mode, record.attached) == (asked.staging_path, asked.mode, wanted.attached)
     if not is_same_use or record.directory_of(staged) != wanted.directory_of(asked):
         why = f"the volume is staged at {staged.staging_path} with other arguments; check that its volumeHandle is unique"
@@ -277,14 +277,14 @@ def _require_same(record: NodeMountRecord, staged: Staged, wanted: NodeMountReco
 
 
 def _require_same_directory(record: NodeMountRecord, staged: Staged, asked: VolumeAttributes) -> None:
-    """The message does not name the other directory, which may be another tenant's."""
+    """Raise CsiError if another directory is staged under this handle. Do not name it: it may be another tenant's."""
     if (*record.directory_of(staged), record.attached) != (asked.volume, asked.path, asked.attached):
         why = "this node has mounted other directories under the same volumeHandle; give each PersistentVolume its own handle"
         raise CsiError(StatusCode.FAILED_PRECONDITION, why)
 
 
 async def _give_to_group(mount: NodeMount, staged: Staged, group: int) -> None:
-    """Only the volume's top directory changes. If several nodes share it, the first group keeps it."""
+    """Apply fsGroup to the volume's top directory only. If several nodes share it, the first group keeps it."""
     try:
         replace = staged.mode != Mode.MULTI_NODE_MULTI_WRITER
         await ChildCall(child.give_to_group, mount.mountpoint, staged.path, group, replace).result()

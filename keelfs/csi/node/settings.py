@@ -38,7 +38,7 @@ class PluginSettings(_Layer):
 
     @classmethod
     def parse(cls, text: bytes, labels: Mapping[str, str]) -> Self:
-        """Keeps only the rules for a node with these labels. Raises ClientError."""
+        """Parse the settings, and keep only the rules for a node with these labels. Raises ClientError."""
         try:
             found = cls.model_validate_json(text)
             layers: list[_Layer] = [found, *found.rules]
@@ -55,7 +55,7 @@ class PluginSettings(_Layer):
         )
 
     def for_mount(self, of_class: Mapping[str, str]) -> MountSettings:
-        """Raises ClientError."""
+        """Merge the plugin's, the class's and the rules' settings for a mount. Raises ClientError."""
         layers = (self.parameters, of_class, *(rule.parameters for rule in self.rules))
         found = MountSettings.parse({key: value for layer in layers for key, value in layer.items() if value})
         kind, _, directory = found.cache.partition(":")
@@ -67,7 +67,7 @@ class PluginSettings(_Layer):
         return found
 
     def options(self, of_class: Iterable[str]) -> CsiMountOptions:
-        """Raises ClientError."""
+        """Merge the plugin's, the class's and the rules' mount options. Raises ClientError."""
         return CsiMountOptions.parse(
             [*self.mount_options, *of_class, *(word for rule in self.rules for word in rule.mount_options)]
         )

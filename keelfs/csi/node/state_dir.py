@@ -26,7 +26,7 @@ _LEAVING_BYTES: Final = 4096
 
 
 class StateDir:
-    """Methods that change something raise OSError."""
+    """A mount's state directory. Methods that change something raise OSError."""
 
     def __init__(self, path: Path, user: int, *, has_passthrough: bool = False) -> None:
         self.path = path
@@ -102,7 +102,7 @@ class StateDir:
             loop.add_reader(listener, give)
 
     async def fetch_spare(self) -> None:
-        """From the holder, if there is one."""
+        """Fetch a spare descriptor from the holder, if there is one."""
         fd = await asyncio.to_thread(descriptors.fetch, self.path / descriptors.HOLDER_SOCKET)
         if fd is not None:
             self.keep_spare(fd)

@@ -65,7 +65,7 @@ def _patch(pod: Json) -> Json:
 
 
 async def _limit_ranges(api: Api, namespace: str) -> list[Json] | None:
-    """None if they cannot be read. That need not stop the pod: the API server enforces them."""
+    """The namespace's LimitRanges; None if unreadable. That need not stop the pod: the API server enforces them."""
     try:
         async with asyncio.timeout(_LIMIT_RANGES_S):
             return (await api.listing(kinds.LIMIT_RANGE, namespace)).items

@@ -38,7 +38,7 @@ class WebhookCertificate:
         self._shown = ""
 
     async def refresh(self, now_s: float) -> None:
-        """One round. Raises ClientError, also when another replica has made the same change first."""
+        """Renew, publish and load the certificate as needed. Raises ClientError, also if another replica was first."""
         # In this order, so that a write of an outdated bundle meets a conflict.
         configuration = await self._api.get(CONFIGURATION, NAME)
         secret = await self._api.get(SECRET, NAME, self._api.namespace)
@@ -61,7 +61,7 @@ class WebhookCertificate:
 
 
 def _load(context: ssl.SSLContext, pem: str) -> None:
-    """From memory, so that the key never reaches a disk."""
+    """Load a certificate and its key from memory, so that the key never reaches a disk."""
     with open(os.memfd_create("tls"), "wb", buffering=0) as file:
         file.write(pem.encode())
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")

@@ -52,7 +52,7 @@ class Template:
 
 
 def used_claims(pod: Json) -> dict[str, str]:
-    """`layout.claims_of`, for those that a container mounts, directly or through a sidecar."""
+    """The claims of `layout.claims_of` that a container mounts, directly or through a sidecar."""
     used = {one["name"] for container in _containers(pod["spec"]) for one in container.get("volumeMounts") or ()}
     return {volume: claim for volume, claim in layout.claims_of(pod).items() if {volume, own_name("data", volume)} & used}
 
@@ -163,7 +163,7 @@ def _prepare(volumes: Sequence[str], template: Template, sizing: Sizing) -> Json
 
 
 def _file_system(volume: str, own: MountSettings, template: Template, read_only: bool, sizing: Sizing) -> Json:
-    """The URL comes from the Secret, because the claim may not be bound yet."""
+    """The container that serves a claim. Its URL comes from the Secret, because the claim may not be bound yet."""
     given = {key: value for some in (template.defaults, own.mount_attributes()) for key, value in some.items() if value}
     chosen, places = MountSettings.parse(DEFAULTS | given), Places.of()
     script = f'set -f; exec keelfs mount $(cat {places.secret / layout.ARGUMENTS}) "$@"'.replace("$(", "$$(")

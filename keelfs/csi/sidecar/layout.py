@@ -40,12 +40,12 @@ class Places(NamedTuple):
 
     @classmethod
     def of(cls, volume: str = "", top: Path = TOP) -> Places:
-        """Without `volume`: in the claim's own container."""
+        """The paths for one volume; without `volume`, those in the claim's own container."""
         return cls(*(top / part / volume for part in cls._fields))
 
 
 def own_name(part: str, volume: str) -> str:
-    """Of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of Places)."""
+    """The name of a claim's container ("fs"), or of one of its volumes ("cache", "key", or a field of Places)."""
     return shortened(f"keelfs-{part}-{volume}", 63)
 
 
@@ -54,7 +54,7 @@ def secret_name(claim: str) -> str:
 
 
 def shortened(name: str, most: int) -> str:
-    """Different names stay different."""
+    """Shorten a name to `most` characters with a hash, so that different names stay different."""
     if len(name) <= most:
         return name
     return f"{name[: most - 13].rstrip('.-')}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"

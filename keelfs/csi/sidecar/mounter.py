@@ -69,7 +69,7 @@ class ClaimMount:
         return None if fd is None else kernel_mount.KernelMount(self._path, fd, found.device)
 
     def _mount(self) -> kernel_mount.KernelMount:
-        """A lost mount stays below the new one: programs have binds of it, and only a mount on top of it reaches them."""
+        """Mount the claim. A lost mount stays below: programs have binds of it, which only a mount on top of it reaches."""
         if mount_table.mounted_at(self._path) is not None:
             if self.has_served:
                 kernel_mount.abort(self._path)
@@ -97,7 +97,7 @@ class ClaimMount:
         return True
 
     def _wait_until_stored(self, mount: kernel_mount.KernelMount, listener: socket.socket) -> bool:
-        """The file system's container gets SIGTERM when this one ends. The pod's grace period bounds the wait."""
+        """Wait until the holder ends, and return whether all data is stored. This container's end would send it SIGTERM."""
         while self._has_holder():
             _give(listener, mount.fd, _STEP_S)
         status = read_status(self._places.state)
@@ -119,7 +119,7 @@ class ClaimMount:
 
 
 def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
-    """`ClaimMount.run` for several claims. Creates the file `layout.READY` when all are mounted."""
+    """Call `ClaimMount.run` for several claims, and create the file `layout.READY` when all are mounted."""
     mounts = [ClaimMount(argument, top) for argument in arguments]
     with ThreadPoolExecutor(len(mounts)) as threads:
         running = [threads.submit(_or_exit, one, stop) for one in mounts]
@@ -131,7 +131,7 @@ def run(arguments: Sequence[str], top: Path, stop: threading.Event) -> bool:
 
 
 def _or_exit(mount: ClaimMount, stop: threading.Event) -> bool:
-    """After an error, the process ends without unmounting the other claims. Its successor adopts them."""
+    """Run a claim's mount. After an error, exit without unmounting the other claims, which the successor adopts."""
     try:
         return mount.run(stop)
     except Exception as error:

@@ -35,7 +35,7 @@ _LOG_BYTES: Final = 128 * _MIB  # with the takeover records
 
 
 class _Need(NamedTuple):
-    """Of one resource."""
+    """What a container needs of one resource."""
 
     request: int
     limit: int  # 0: none
@@ -44,7 +44,7 @@ class _Need(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Sizing:
-    """For one pod. `cpu_request`, `cpu_limit`: of its application; the limit is 0 if a container has none."""
+    """Sizes one pod's sidecars. `cpu_request`, `cpu_limit`: of its application; the limit is 0 if a container has none."""
 
     is_guaranteed: bool
     cpu_request: int
@@ -54,7 +54,7 @@ class Sizing:
 
     @classmethod
     def of(cls, spec: Json, limit_ranges: Sequence[Json]) -> Self:
-        """`spec`: without sidecars. The API server has filled in the LimitRanges' defaults."""
+        """Measure a pod's `spec` without sidecars. The API server has filled in the LimitRanges' defaults."""
         everyone, running = [*(spec.get("initContainers") or ()), *spec["containers"]], _running(spec)
         deciding = [spec] if _has_own_resources(spec) else everyone
         has_limits = all(_limit(one, _CPU) for one in everyone)
@@ -81,7 +81,7 @@ class Sizing:
         return self._resources(needs)
 
     def mounter(self) -> Json:
-        """The same for the other containers. They need CPU time only to start."""
+        """The `resources` of the other containers, which need CPU time only to start."""
         return self._resources({_CPU: _Need(50, _CPU_LIMIT_MIN, 200), _MEMORY: _Need(64 * _MIB, 128 * _MIB, 128 * _MIB)})
 
     def make_room(self, spec: Json, sidecars: Sequence[Json]) -> None:
@@ -142,12 +142,12 @@ def _has_own_resources(spec: Json) -> bool:
 
 
 def _limit(owner: Json, name: str) -> int:
-    """Of a container or a pod's spec; 0 if it has none."""
+    """The limit of a resource in a container or a pod's spec; 0 if it has none."""
     return _amount(((owner.get("resources") or {}).get("limits") or {}).get(name, ""), name)
 
 
 def _request(owner: Json, name: str) -> int:
-    """Likewise, with the API server's default. Some versions fill in that of a pod only after the webhooks."""
+    """The request for a resource, or else the API server's default, which some versions add only after the webhooks."""
     if given := ((owner.get("resources") or {}).get("requests") or {}).get(name):
         return _amount(given, name)
     limit = _limit(owner, name)

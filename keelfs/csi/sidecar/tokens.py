@@ -49,7 +49,7 @@ class User(NamedTuple):
 
     @classmethod
     def of(cls, pod: Json) -> User | None:
-        """A pod counts only if admission has allowed it a privileged mounter, and a node has been found for it."""
+        """A pod as a user of Secrets; None unless admission has allowed it a privileged mounter, and it has a node."""
         spec, metadata = pod["spec"], pod["metadata"]
         mounters = [one for one in spec.get("initContainers") or () if one["name"] == layout.MOUNTER]
         if not spec.get("nodeName") or not any(one.get("securityContext", {}).get("privileged") for one in mounters):
@@ -70,7 +70,7 @@ class _Schedule:
 
 
 class Renewer:
-    """Each replica of the webhook runs one. Their tokens are interchangeable. `clock`: seconds since the epoch."""
+    """Renews the sidecars' tokens. Each webhook replica runs one; their tokens are interchangeable. `clock`: epoch seconds."""
 
     def __init__(self, api: Api, ttl_s: int, clock: Callable[[], float] = time.time) -> None:
         self._api, self._ttl_s, self._clock = api, ttl_s, clock
@@ -78,7 +78,7 @@ class Renewer:
         self._users: dict[str, User] = {}
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Watch the pods and renew their Secrets, until cancelled."""
         pods = Informer(
             self._api, kinds.POD, User.of, labels=layout.INJECTED, fields="status.phase!=Succeeded,status.phase!=Failed"
         )
@@ -91,7 +91,7 @@ class Renewer:
                 await asyncio.gather(self.write_due(), asyncio.sleep(_ROUND_S))
 
     def follow(self, users: dict[str, User]) -> None:
-        """`users`: by uid. A new pod causes a write, because its Secret may have been deleted."""
+        """Schedule the Secrets of these users, given by uid. A new pod causes a write: its Secret may have been deleted."""
         now_s, earlier, self._schedules = self._clock(), self._schedules, {}
         for uid, user in users.items():
             for need in user.needs:
@@ -102,7 +102,7 @@ class Renewer:
         self._users = users
 
     async def write_due(self) -> None:
-        """The latest first: after a start all are due, and a new pod should not wait for the others."""
+        """Write the Secrets that are due, the latest first: after a start all are due, and a new pod should not wait."""
         now_s = self._clock()
         due = sorted((item for item in self._schedules.items() if item[1].due_s <= now_s), key=lambda item: -item[1].due_s)
         due.sort(key=lambda item: item[1].failures > 0)  # failing ones must not crowd out the others
@@ -124,7 +124,7 @@ class Renewer:
 
 
 async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None:
-    """Raises ClientError."""
+    """Create or replace a sidecar's Secret, with new tokens. Raises ClientError."""
     claim = await api.get(kinds.CLAIM, need.claim, need.namespace)
     volume = await api.get(kinds.PERSISTENT_VOLUME, claim["spec"].get("volumeName", "")) if claim else None
     if claim is None or volume is None or not _is_bound(claim, volume):
@@ -154,14 +154,14 @@ async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None
 
 
 def _is_bound(claim: Json, volume: Json) -> bool:
-    """A claim can name any PersistentVolume. Only the control plane and administrators write the reference back."""
+    """Whether the claim is bound to this volume of ours. A claim can name any, so check the trusted reference back."""
     is_ours = volume["spec"].get("csi", {}).get("driver") == DRIVER
     is_bound = claim.get("status", {}).get("phase") == "Bound"
     return bool(is_ours and is_bound and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"])
 
 
 def _contents(volume: Json, secret: Secret, label: str, now_s: float, ttl_s: int) -> dict[str, str]:
-    """`volume`: the spec of a PersistentVolume. Raises ClientError."""
+    """The contents of a sidecar's Secret. `volume` is the spec of a PersistentVolume. Raises ClientError."""
     place = VolumeAttributes.parse(volume["csi"].get("volumeAttributes") or {})
     forced = ["ro"] if volume["csi"].get("readOnly") or volume.get("accessModes") == ["ReadOnlyMany"] else []
     options, files = CsiMountOptions.parse([*volume.get("mountOptions", ()), *forced]), layout.Places.of().secret

@@ -28,7 +28,7 @@ _IDLE_CHECK_S: Final = 1.0
 
 
 class KubernetesObserver:
-    """For one event loop. `namespace`: of the driver. `clock`: seconds since the epoch."""
+    """Follows the objects in Kubernetes, on one event loop. `namespace`: of the driver. `clock`: seconds since the epoch."""
 
     def __init__(self, api: Api, namespace: str, clock: Callable[[], float] = time.time) -> None:
         self.namespace: Final = namespace

@@ -187,7 +187,7 @@ class PersistentVolume(NamedTuple):
 
     @property
     def mark(self) -> str:
-        """By which the KeelFS servers know it, if the controller has created it: its first name."""
+        """The name by which the KeelFS servers know the volume, if the controller has created it: its first name."""
         return self.handle.rpartition(":")[2]
 
     def is_served_by(self, mounted: Mounted) -> bool:

@@ -47,7 +47,7 @@ class Case:
 
     @cached_property
     def is_starting(self) -> bool:
-        """Of a pod: it waits for its volumes. One that has them may still wait for its image."""
+        """Whether the pod waits for its volumes. One that has them may still wait for its image."""
         pod = self.pod
         if pod is None or pod.phase != "Pending" or pod.started or pod.has_volumes or pod.deadline_s:
             return False
@@ -68,7 +68,7 @@ class Case:
         return [text for text in (*own, *newest) if text and not text.startswith("back-off")]
 
     def _is_our_error(self, event: WarningEvent) -> bool:
-        """The kubelet also reports a pod's Secrets, ConfigMaps and volumes of other drivers as FailedMount."""
+        """Whether an event is an error of KeelFS. FailedMount also covers Secrets, ConfigMaps and other drivers' volumes."""
         if event.reason != "FailedMount" or (self.pod and self.pod.mounted):
             return event.reason in _ERRORS
         named = _VOLUME.search(event.message)
@@ -123,7 +123,7 @@ def _not_pulled(case: Case, pod: Pod) -> object:
 
 
 def _out_of_memory(case: Case, pod: Pod) -> object:
-    """The CSI node plugin replaces such a mount pod, and then only its event tells."""
+    """The evidence of a recent OOM kill. The CSI node plugin replaces such a mount pod, and then only its event tells."""
     told = (one for one in case.events if "OOMKilled" in one.message)
     ends = (one for each in (pod, *case.mounts) for one in each.containers if one.ended == "OOMKilled")
     return next((one.message for one in told if _is_recent(case, one.last_s)), "") or any(
@@ -445,7 +445,7 @@ RULES: Final = (
 
 
 def diagnose(case: Case) -> Diagnosis | None:
-    """A mount pod that has not taken over yet stops no program, whatever is wrong with it."""
+    """Apply the first rule that has evidence. A mount pod that has not taken over yet counts only as a pending upgrade."""
     for rule in RULES:
         if found := rule.evidence(case):
             evidence = found if isinstance(found, str) else ""

@@ -36,7 +36,7 @@ class ClusterRecords(NamedTuple):
 
 @dataclass(slots=True)
 class Row(Generic[T]):
-    """Of any table. The fields that do not apply to it keep their defaults."""
+    """A row of any table. The fields that do not apply to it keep their defaults."""
 
     table: str
     namespace: str
@@ -84,7 +84,7 @@ class ProblemGroup(NamedTuple):
 
     @property
     def summary(self) -> str:
-        """One sentence."""
+        """One sentence with the cause and an example."""
         example = self.example
         assert example.problem is not None
         others = self.counts[example.table] - 1
@@ -93,8 +93,8 @@ class ProblemGroup(NamedTuple):
 
 
 class Survey:
-    """`tables`: the rows of each, those with problems first. `driver`: the driver's namespace; pods elsewhere only pretend
-    to be mount pods."""
+    """The state of KeelFS in Kubernetes. `tables`: the rows of each, those with problems first. `driver`: the driver's
+    namespace; pods elsewhere only pretend to be mount pods."""
 
     def __init__(self, records: ClusterRecords, limits: Collection[Limit], driver: str, now_s: float) -> None:
         self.now_s: Final = now_s
@@ -122,7 +122,7 @@ class Survey:
         self.mounts_by_name: Final = {row.name: row for row in mounts if row.claims}
 
     def findings(self, namespace: str) -> list[ProblemGroup]:
-        """The most serious first. `namespace`: "" for all."""
+        """The problems grouped by cause, the most serious first. `namespace`: "" for all."""
         found: dict[tuple[bool, int], ProblemGroup] = {}
         for table, rows in self.tables.items():
             for row in rows:
@@ -133,7 +133,7 @@ class Survey:
         return [found[rank] for rank in sorted(found)]
 
     def select(self, table: str, namespace: str, text: str, problem: str) -> list[Row[Any]]:
-        """`text`: a part of a name. `problem`: the key of a rule. Empty filters match everything."""
+        """Filter a table's rows. `text`: a part of a name. `problem`: a rule's key. Empty filters match everything."""
         rows = self.tables[table]
         if namespace:
             rows = [row for row in rows if row.namespace == namespace or table in ("mounts", "nodes")]
@@ -142,7 +142,7 @@ class Survey:
         return [row for row in rows if row.mentions(text)] if text else rows
 
     def _claims(self, records: ClusterRecords, pods: list[Pod], limits: Collection[Limit]) -> dict[tuple[str, str], Row[Claim]]:
-        """Those of KeelFS, and pending ones without an existing class, which may be meant for it."""
+        """The claims of KeelFS, and pending ones without an existing class, which may be meant for it."""
         volumes, classes = {one.name: one for one in records.volumes}, {one.name: one for one in records.classes}
         users = Counter((pod.namespace, name) for pod in pods if pod.phase != "Failed" for name in pod.claims)
         own = {(one.volume, one.mark): one for one in limits if one.mark}

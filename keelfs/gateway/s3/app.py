@@ -83,7 +83,7 @@ _HEADERS: Final[dict[str, tuple[str, ...]]] = {
 
 
 def handler_of(request: S3Request, bucket: bytes, key: bytes) -> Callable[[S3Call], Awaitable[Reply]]:
-    """Raises S3Error."""
+    """The handler of a request. Raises S3Error for anything that is not supported."""
     others = {name: value for name, value in request.query.items() if name not in _PARAMETERS}
     hoisted = {name: others.pop(name) for name in list(others) if name.lower().startswith("x-amz-")}
     for name, value in (*request.headers.items(), *((name.lower(), value) for name, value in hoisted.items())):

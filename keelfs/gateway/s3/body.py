@@ -43,7 +43,7 @@ _CHUNKED: Final = {
 
 
 class _Crc:
-    """With the interface of hashlib."""
+    """A CRC with the interface of hashlib."""
 
     def __init__(self, extend: Callable[[Buffer, int], int], size: int) -> None:
         self._extend, self._size, self._value = extend, size, 0
@@ -92,7 +92,7 @@ class BodyDigests:
 
     @property
     def checksums(self) -> dict[str, str]:
-        """As headers."""
+        """The checksums so far, as headers."""
         return {name: base64.b64encode(one.digest()).decode() for name, one in self._checksums.items()}
 
     def require(self, given: Mapping[str, str]) -> None:
@@ -102,7 +102,7 @@ class BodyDigests:
 
 
 class Body:
-    """All methods raise S3Error, and FsError if the connection ends."""
+    """A request's body. All methods raise S3Error, and FsError if the connection ends."""
 
     def __init__(self, headers: Mapping[str, str], receive: Receive, payload: str, signer: SignatureChecker) -> None:
         self._headers, self._receive, self._payload, self._signer = headers, receive, payload, signer
@@ -111,7 +111,7 @@ class Body:
         self._trailers: dict[str, str] = {}
 
     def digests(self, *, checksums: bool = True) -> BodyDigests:
-        """For `pieces`."""
+        """New digests of the kinds that this body needs, to pass to `pieces`."""
         return BodyDigests(
             self._headers if checksums else {}, sha256=self._payload != UNSIGNED and self._payload not in _CHUNKED
         )
@@ -120,7 +120,7 @@ class Body:
         return b"".join([piece async for piece in self.pieces(self.digests(checksums=checksums), most)])
 
     async def pieces(self, digests: BodyDigests, most: int) -> AsyncIterator[bytes]:
-        """At most `most` bytes. They are verified only when the iteration has ended."""
+        """Yield a body of at most `most` bytes. They are verified only when the iteration has ended."""
         is_chunked = self._payload in _CHUNKED
         declared = self._headers.get("x-amz-decoded-content-length" if is_chunked else "content-length")
         length = None if declared is None else number(declared, "the length")
@@ -180,7 +180,7 @@ class Body:
         await self._read_trailers()
 
     async def _read_trailers(self) -> None:
-        """Clients differ in the empty lines that they send here."""
+        """Read and verify the trailers after the last chunk. Clients differ in the empty lines that they send here."""
         while self._has_more and len(self._buffer) <= _TRAILERS_MAX * _LINE_MAX:
             self._buffer += await self._next()
         if len(self._buffer) > _TRAILERS_MAX * _LINE_MAX:

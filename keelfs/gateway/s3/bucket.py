@@ -49,7 +49,7 @@ class Bucket:
         return found if found is not None and is_directory(found) == key.endswith(b"/") else None
 
     async def directory_record(self, directory: Attr, *, is_empty: bool) -> ObjectRecord | None:
-        """None unless the directory is a key."""
+        """The record of a directory; None unless it is a key."""
         value = await self.tree.attribute(directory, ATTRIBUTE)
         if value in (b"", IMPLICIT) and not is_empty:
             return None
@@ -76,7 +76,7 @@ class Bucket:
         raise FsError(errno.EAGAIN, "others keep removing the directory")
 
     async def publish(self, file: GatewayFile, key: bytes, made: ObjectRecord, condition: Condition) -> ObjectRecord:
-        """Returns the record that the object has."""
+        """Give a complete file its record and its key. Returns the record that the object has."""
         await file.sync()
         if self.tree.may_change:
             await self.tree.set_attribute(file.attr, ATTRIBUTE, made.encode(file.attr))
@@ -98,7 +98,7 @@ class Bucket:
         await self._in_parent(key, put)
 
     async def _in_parent(self, key: bytes, change: Callable[[Attr, bytes], Awaitable[None]]) -> None:
-        """Starts again if the delete of another key removes the directory meanwhile."""
+        """Make a change in a key's directory, and start again if the delete of another key removes that meanwhile."""
         try:
             for _ in range(_ATTEMPTS):
                 with ignoring(*GONE):
@@ -124,7 +124,7 @@ class Bucket:
         return directory
 
     async def _subdirectory(self, parent: Attr, name: bytes) -> tuple[Attr, bool]:
-        """Creates it if it is missing, and tells whether it did."""
+        """Find or create a subdirectory. Returns it, and whether it was created."""
         found = await self.tree.child(parent, name)
         if found is None:
             with ignoring(errno.EEXIST):

@@ -39,7 +39,7 @@ async def list_buckets(call: S3Call) -> Reply:
 
 
 async def create_bucket(call: S3Call) -> Reply:
-    """As in us-east-1, it is no error if the bucket exists."""
+    """Create a bucket. As in us-east-1, it is no error if it exists."""
     await call.body.whole(_CONFIGURATION_MAX)
     if call.access.bucket and call.bucket_name != call.access.bucket.encode():
         raise S3Error("AccessDenied", f"this access key has only the bucket {call.access.bucket}")
@@ -105,7 +105,7 @@ async def _list_objects_v2(call: S3Call) -> Reply:
 
 
 async def list_versions(call: S3Call) -> Reply:
-    """As in a bucket without versioning, each object has one version, "null"."""
+    """List the objects as in a bucket without versioning: each has one version, "null"."""
     marker = call.request.query.get("key-marker", "").encode()
     page = await _page(call, marker)
     more = elements(KeyMarker=shown(call, marker), VersionIdMarker="")
@@ -115,7 +115,7 @@ async def list_versions(call: S3Call) -> Reply:
 
 
 def shown(call: S3Call, key: bytes) -> str:
-    """XML cannot hold every key, so most clients ask for URL encoding."""
+    """A key as a listing shows it. XML cannot hold every key, so most clients ask for URL encoding."""
     return quote(key) if "encoding-type" in call.request.query else key.decode()
 
 

@@ -69,7 +69,7 @@ class KeyPage:
         return not self.is_truncated
 
     async def _walk(self, top: Attr, base: bytes) -> None:
-        """Without recursion: a key can have more parts than Python has frames."""
+        """Fill the page from the tree, without recursion: a key can have more parts than Python has frames."""
         levels = await self._enter(top, base)
         while levels and not self.is_truncated:
             directory, base, names, start = levels.pop()
@@ -82,7 +82,7 @@ class KeyPage:
                     levels += await self._enter(below, key)
 
     async def _enter(self, directory: Attr, base: bytes) -> list[_Level]:
-        """Empty if the directory is gone."""
+        """Begin a directory, and list it if it is a key. Returns its level; none if the directory is gone."""
         with ignoring(*GONE):
             names = await self.bucket.tree.names(directory)
             if base > self._after and base >= self.prefix:
@@ -94,7 +94,7 @@ class KeyPage:
         return []
 
     def _least(self, base: bytes) -> bytes:
-        """No smaller name in this directory can lead to a wanted key."""
+        """The smallest name in this directory that can lead to a wanted key."""
         bound = max(self._after, self.prefix)
         if not bound.startswith(base):
             return b"" if bound < base else _END
@@ -102,7 +102,7 @@ class KeyPage:
         return name + slash
 
     async def _visit(self, directory: Attr, item: DirItem, key: bytes) -> Attr | None:
-        """Returns the directory to enter, if any."""
+        """Add an entry to the page as a prefix or a file, or return the directory to enter."""
         common = self._common(key)
         if common is not None:
             if common > self._after and self._has_capacity(common):

@@ -52,7 +52,7 @@ async def upload_part(call: S3Call) -> Reply:
 
 
 async def _copy_into(call: S3Call, file: GatewayFile) -> str:
-    """Returns an ETag. It is not the MD5 of the bytes, because they are shared without being read."""
+    """Append the source's range to a file, and return an ETag. That is no MD5, as the bytes are shared without a read."""
     found, source = await copy_source(call)
     start, stop = 0, 0 if source is None else source.size
     if (asked := call.request.headers.get("x-amz-copy-source-range")) is not None:
@@ -120,7 +120,7 @@ def _chosen(upload: MultipartUpload, listed: list[Element]) -> list[UploadPart]:
 
 
 async def _checksums(call: S3Call, file: GatewayFile) -> dict[str, str]:
-    """If the client gives a checksum of the whole object, the object is read for it."""
+    """Verify and return the checksums that the client gives for the whole object, which is read for that."""
     asked = call.request.headers_with_checksums
     digests = BodyDigests(asked)
     if digests.checksums:
@@ -160,7 +160,7 @@ async def list_parts(call: S3Call) -> Reply:
 
 
 async def list_uploads(call: S3Call) -> Reply:
-    """One page holds all uploads of an access key, unless the client asks for fewer."""
+    """List the uploads. One page holds all of an access key, unless the client asks for fewer."""
     await call.bucket()
     query, most = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)
     if query.get("delimiter"):

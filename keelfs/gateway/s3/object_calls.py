@@ -40,7 +40,7 @@ _CONDITIONS: Final = ("if-match", "if-none-match")
 
 
 async def _object(call: S3Call, bucket: Bucket, key: bytes, *, opened: bool) -> tuple[Attr, ObjectRecord, GatewayFile | None]:
-    """A directory has no GatewayFile."""
+    """The attributes, record and, if `opened`, file of a key. A directory has no GatewayFile."""
     file = await bucket.tree.open_path(bucket.names(key)) if opened and not key.endswith(b"/") else None
     if file is not None:
         call.stack.enter_context(file)
@@ -140,7 +140,7 @@ def _header_value(parameter: str) -> str:
 
 
 async def get_tagging(call: S3Call) -> Reply:
-    """Objects have no tags, but the AWS command line asks for them before it copies."""
+    """Answer with no tags. Objects have none, but the AWS command line asks for them before it copies."""
     await _object(call, await call.bucket(), call.key, opened=False)
     return document("Tagging", [nested("TagSet")])
 
@@ -163,7 +163,7 @@ def kept_headers(call: S3Call) -> dict[str, str]:
 
 
 async def receive_into(call: S3Call, file: GatewayFile) -> tuple[str, dict[str, str]]:
-    """Returns the MD5 and the checksums."""
+    """Append the request's body to a file. Returns the MD5 and the checksums."""
     if not {"content-length", "transfer-encoding"} & call.request.headers.keys():
         raise S3Error("MissingContentLength", "the request needs a Content-Length")
     digests = call.body.digests()
@@ -209,7 +209,7 @@ async def copy_source(call: S3Call) -> tuple[ObjectRecord, GatewayFile | None]:
 
 
 async def _copy_object(call: S3Call, bucket: Bucket) -> Reply:
-    """The copy shares the source's blocks."""
+    """Copy an object. The copy shares the source's blocks."""
     made, source = await copy_source(call)
     if call.request.headers.get("x-amz-metadata-directive") == "REPLACE":
         checksums = {name: value for name, value in made.headers.items() if name.startswith(CHECKSUM)}

@@ -35,7 +35,7 @@ class S3Request:
 
     @classmethod
     def of(cls, scope: Scope) -> S3Request:
-        """Raises S3Error."""
+        """Parse an ASGI scope. Raises S3Error."""
         headers: dict[str, str] = {}
         for raw_name, raw_value in scope["headers"]:
             name, value = raw_name.decode(), raw_value.decode("latin-1")
@@ -50,7 +50,7 @@ class S3Request:
 
     @property
     def headers_with_checksums(self) -> dict[str, str]:
-        """A presigned URL may have the checksum headers in its query."""
+        """The headers, plus the checksum headers that a presigned URL may have in its query."""
         return {name.lower(): value for name, value in self.query.items() if name.lower().startswith(CHECKSUM)} | self.headers
 
     def number(self, parameter: str, default: int) -> int:
@@ -75,7 +75,7 @@ def number(text: str, what: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """With `stream`, the headers include the length."""
+    """An HTTP response. With `stream`, the headers include the length."""
 
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
@@ -105,7 +105,7 @@ def document(name: str, inner: Iterable[str], status: int = 200) -> Reply:
 
 
 def clamped(seconds: float) -> float:
-    """A file can have a time that clients cannot parse. All parse the years 1970 to 9999."""
+    """Clamp a file's time to the years 1970 to 9999, which all clients can parse."""
     return min(max(seconds, 0), 253402300799)
 
 
@@ -114,7 +114,7 @@ def timestamp(seconds: float) -> str:
 
 
 def parsed(body: bytes) -> ElementTree.Element:
-    """Raises S3Error."""
+    """Parse a body as XML. Raises S3Error."""
     try:
         text = body.decode()
         if "\0" in text:

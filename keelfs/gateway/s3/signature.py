@@ -79,7 +79,7 @@ class SignatureChecker:
 
 
 def signature_of(request: S3Request, now: float) -> SignatureFields:
-    """Raises S3Error if the request is not signed, or not valid at this time."""
+    """Extract a request's signature. Raises S3Error if it is not signed, or not valid at this time."""
     headers, query = request.headers, request.query
     scheme, _, rest = headers.get("authorization", "").partition(" ")
     if scheme == ALGORITHM:

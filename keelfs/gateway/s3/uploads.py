@@ -58,7 +58,7 @@ class Uploads:
         return sorted((one for one in self._uploads.values() if one.bucket == bucket), key=lambda one: (one.key, one.id))
 
     def add(self, upload: MultipartUpload, number: int, part: UploadPart) -> None:
-        """The upload owns the part's file if this returns."""
+        """Add or replace a part. The upload owns the part's file if this returns."""
         if number in upload.parts:
             upload.parts[number].file.close()
         elif self._parts >= PARTS_MAX:

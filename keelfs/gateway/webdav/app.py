@@ -52,7 +52,7 @@ class DavApp:
         self.app: Any = WSGIMiddleware(WsgiDAVApp(settings), THREADS, send_queue_size=2)
 
     def expire(self, now_s: float) -> None:
-        """WsgiDAV ends its locks itself."""
+        """Do nothing: WsgiDAV ends its locks itself."""
 
 
 class WebDavGateway:

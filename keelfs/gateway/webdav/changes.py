@@ -44,7 +44,7 @@ async def _copy_properties(tree: Tree, source: Attr | None, target: Attr) -> Non
 
 
 async def remove(tree: Tree, names: Names, attr: Attr, condition: Condition = always, *, below: Condition = always) -> None:
-    """A directory goes with all that it holds. `condition` is for a file, and `below` for the files in a directory."""
+    """Remove a file or a whole tree. `condition` is for a file, and `below` for the files in a directory."""
     parent = await parent_of(tree, names)
     if not is_directory(attr):
         await tree.remove(parent, names[-1], condition)
@@ -66,7 +66,7 @@ async def clear_target(tree: Tree, source: Names, attr: Attr, target: Names) -> 
 
 
 async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace: bool) -> None:
-    """Across a junction, copy and then remove."""
+    """Rename a file or a tree. Across a junction, copy and then remove it."""
 
     async def condition(old: Attr | None) -> None:
         if old is not None and not replace:
@@ -83,8 +83,8 @@ async def move(tree: Tree, source: Names, attr: Attr, target: Names, *, replace:
 
 
 async def _move_by_copying(tree: Tree, source: Names, attr: Attr, target: Names, condition: Condition) -> None:
-    """Removes only what it has copied. After a change during the copy it removes nothing, because a repeated move would
-    replace the destination."""
+    """Copy a source, and remove only what was copied. After a change during the copy, remove nothing, because a repeated move
+    would replace the destination."""
     copied = await _add_versions(tree, attr, {})
 
     async def is_copied(file: Attr | None) -> None:
@@ -110,7 +110,7 @@ async def _add_versions(tree: Tree, attr: Attr, versions: dict[int, int]) -> dic
 
 
 async def copy(tree: Tree, attr: Attr, target: Names, condition: Condition, *, deep: bool) -> None:
-    """Files share their blocks."""
+    """Copy a file, or a directory and with `deep` its contents. The files share their blocks."""
     parent = await parent_of(tree, target)
     if is_directory(attr):
         await _copy_properties(tree, attr, await tree.make_directory(parent, target[-1]))

@@ -19,7 +19,7 @@ _RANGE: Final = re.compile(r"bytes=(?:([0-9]{1,19})-([0-9]{0,19})|-[1-9][0-9]{0,
 
 
 def _split_destination(decoded: str, **_: object) -> tuple[str, ...]:
-    """WsgiDAV decodes the Destination before it splits it. With `urlparse`, a move to `a;b` or `a?b` would replace `a`."""
+    """Split a Destination that WsgiDAV has decoded. With `urlparse`, a move to `a;b` or `a?b` would replace `a`."""
     parts = urlsplit(quote(decoded, "/:[]"))
     return parts.scheme, parts.netloc, unquote(parts.path), "", "", ""
 
@@ -28,7 +28,7 @@ request_server.urlparse = _split_destination
 
 
 def is_utf8(path: bytes) -> bool:
-    """uvicorn and WsgiDAV replace all other bytes with the same character, so different names would become one."""
+    """Whether a path is valid UTF-8. uvicorn and WsgiDAV replace other bytes, so different names would become one."""
     return path.decode(errors="ignore").encode() == path
 
 

@@ -81,7 +81,7 @@ class Provider(DAVProvider):  # type: ignore[misc]
         return None if path is None or attr is None else _resource(path, environ, attr)
 
     def custom_request_handler(self, environ: Environ, start_response: Callable[..., Any], default_handler: Any) -> Any:
-        """Refuses what WsgiDAV would do without a bound, or without looking at a condition."""
+        """Refuse what WsgiDAV would do without a bound, or without looking at a condition."""
         method = environ["REQUEST_METHOD"]
         checks.prepare(environ)
         if method == "LOCK" and not self.tree.may_change:
@@ -116,7 +116,7 @@ class _Resource:
         return min(max(self.attr.fields.mtime_s, 0), 1 << 37)
 
     async def _condition(self, old: Attr | None) -> None:
-        """WsgiDAV has checked these headers when the request began, but only now can no other request come between."""
+        """Check If-Match and If-None-Match. WsgiDAV did so at the start, but only now can no other request come between."""
         match, none_match = self.environ.get("HTTP_IF_MATCH"), self.environ.get("HTTP_IF_NONE_MATCH")
         if match is not None and (old is None or not matches(match, derived_etag(old))):
             raise DAVError(412)
@@ -198,7 +198,7 @@ class _Resource:
 
 
 def _usable(stored: bytes) -> dict[str, str]:
-    """Accepts any value: a file's owner can set the attribute through a mount, and must not spoil the directory's listing."""
+    """The valid ones among stored properties. A file's owner can set any value, and must not spoil the listing."""
     usable = {}
     with contextlib.suppress(ValueError, TypeError, AttributeError, SyntaxError, RecursionError):
         for name, xml in json.loads(stored).items():
@@ -217,7 +217,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
         return f"{self.path.rstrip('/')}/{name}"
 
     def get_member_list(self) -> list[_Resource]:
-        """Leaves out names with control characters, which XML cannot hold."""
+        """List the directory, without names that have control characters, which XML cannot hold."""
         found = self.provider.run(self.provider.tree.members(self.attr, changes.MEMBERS_MAX))
         return [_resource(self._below(name.decode()), self.environ, attr) for name, attr in found.items()]
 
@@ -228,7 +228,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
         self.provider.run(self.provider.tree.make_directory(self.attr, name.encode()))
 
     def create_empty_resource(self, name: str) -> _File:
-        """For a PUT, the file appears only when it is complete."""
+        """Create an empty file. For a PUT, it appears only when it is complete."""
         made = _File(self._below(name), self.environ, self.attr)
         made.is_new = True
         if self.environ["REQUEST_METHOD"] != "PUT":
@@ -238,7 +238,7 @@ class _Directory(_Resource, DAVCollection):  # type: ignore[misc]
 
 
 class _File(_Resource, DAVNonCollection):  # type: ignore[misc]
-    """Also its own stream for writing."""
+    """A file, which is also its own stream for writing."""
 
     is_new = False
 
@@ -299,7 +299,7 @@ class _Reader:
         return data
 
     async def _read(self, size: int) -> Sequence[Buffer]:
-        """WsgiDAV would send its error page as a part of the file."""
+        """Read a piece, and abort the connection on an error: WsgiDAV would send its error page as a part of the file."""
         try:
             return await self._file.read_exactly(self._offset, size)
         except FsError as error:

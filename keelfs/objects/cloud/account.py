@@ -24,7 +24,7 @@ Secret = Mapping[str, str]
 
 
 class BucketRequest(NamedTuple):
-    """`key` includes the URL's prefix, and is empty for the bucket itself. The names of headers are in lower case."""
+    """A request to a bucket. `key` includes the URL's prefix; empty for the bucket itself. Header names are lower case."""
 
     method: str
     key: str = ""
@@ -42,10 +42,10 @@ class CloudAccount(Protocol):
 
     @property
     def files(self) -> Sequence[str]:
-        """When one of them changes, the credentials may have."""
+        """The files whose change may change the credentials."""
 
     def secret(self) -> Secret:
-        """Renews credentials that are about to expire. Only one thread calls it at a time."""
+        """The credentials, renewed if they are about to expire. Only one thread calls this at a time."""
 
     def authorize(self, request: BucketRequest, url: str, secret: Secret, now_s: float) -> tuple[str, dict[str, str]]:
         """The URL and the headers to send. Without TLS, they must make the store refuse a damaged body."""
@@ -60,7 +60,7 @@ class CloudAccount(Protocol):
 
 
 def canonical(endpoint: str) -> str:
-    """As it is in the Host header, which signatures cover."""
+    """The endpoint with its host as in the Host header, which signatures cover."""
     url = urlsplit(endpoint)
     return f"{url.scheme}://{url.netloc.lower().removesuffix(_DEFAULT_PORTS[url.scheme])}{url.path.rstrip('/')}"
 
@@ -85,7 +85,7 @@ class Md5OnDemand:
         self.is_needed = False
 
     def upload(self, send: Callable[[dict[str, str]], HttpResponse], body: Sequence[Buffer]) -> HttpResponse:
-        """`send` makes the request with these further headers."""
+        """Upload, with Content-MD5 if the store demands it. `send` makes the request with these further headers."""
         if not self.is_needed:
             answer = send({})
             if answer.status != 400 or code_of(answer) not in _WANTS_CHECKSUM:
@@ -102,7 +102,7 @@ def location(region: str | None) -> list[bytes]:
 
 
 def require_tls(base: str) -> None:
-    """Whoever sees a token can use it. Raises StoreUrlError."""
+    """Raise StoreUrlError if a token would cross a network in plain text: whoever sees it can use it."""
     if not base.startswith("https:") and urlsplit(base).hostname not in _LOOPBACK:
         raise StoreUrlError("a token is not sent without TLS; use an https:// endpoint")
 

@@ -28,7 +28,7 @@ _SIGNED: Final = (
 
 
 class AzureAccount:
-    """See CloudAccount."""
+    """The CloudAccount of Azure."""
 
     files = ()  # azure-identity reads the token of a workload identity again by itself
 

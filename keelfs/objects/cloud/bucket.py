@@ -123,7 +123,7 @@ class BucketUrl(NamedTuple):
         return CLOUDS[self.scheme]
 
     def name(self, key: str) -> str:
-        """Of an object, for messages. `key` includes the prefix."""
+        """The URL of an object, for messages. `key` includes the prefix."""
         return f"{self.scheme}://{self.bucket}/{key}"
 
     def put_headers(self, size: int) -> dict[str, str]:
@@ -133,7 +133,7 @@ class BucketUrl(NamedTuple):
 
 
 def _options(cloud: Cloud, query: str) -> dict[str, str]:
-    """Without the empty ones."""
+    """Parse and check the options in a URL's query, and drop the empty ones."""
     given, known = dict(parse_qsl(query, keep_blank_values=True)), {*cloud.options, *cloud.upload_options}
     if unknown := sorted(given.keys() - known):
         raise StoreUrlError(f"it has the unknown option {', '.join(unknown)} (known: {', '.join(sorted(known))})")

@@ -64,8 +64,8 @@ _log = get_logger(__name__)
 
 
 class BucketConnection:
-    """Thread-safe. Methods block, and raise ObjectStoreError. `keys` or an AWS `profile` replace the credentials of this
-    process. `clock`: monotonic seconds."""
+    """Sends requests to a bucket. Thread-safe. Methods block, and raise ObjectStoreError. `keys` or an AWS `profile` replace
+    the credentials of this process. `clock`: monotonic seconds."""
 
     def __init__(
         self, bucket: BucketUrl, *, keys: Keys = (), profile: str = "", clock: Callable[[], float] = time.monotonic
@@ -88,7 +88,7 @@ class BucketConnection:
         self._ahead_s = 0.0
 
     def account(self) -> CloudAccount:
-        """It may have no credentials."""
+        """The current account, which may have no credentials."""
         with self._lock:
             return self._present_account()
 
@@ -100,14 +100,14 @@ class BucketConnection:
             return self._login()
 
     def signer(self) -> Signer:
-        """For keys below the prefix. The keys of a role are valid for at least ten more minutes."""
+        """A signer for keys below the prefix. The credentials of a role are valid for at least ten more minutes."""
         account, secret = self.login()
         return replace(account.signer(secret), folder=f"{account.base}/{quote(self.bucket.prefix)}", ahead_s=self._ahead_s)
 
     def ask(
         self, request: BucketRequest, doing: str, missing: str | None = None, expected: Collection[int] = ()
     ) -> HttpResponse:
-        """`send`, with retries."""
+        """Send a request, with retries."""
         return self.retried(lambda: self.send(request, doing, missing, expected))
 
     def retried(self, call: Callable[[], T]) -> T:
@@ -121,8 +121,8 @@ class BucketConnection:
         expected: Collection[int] = (),
         most: int = ANSWER_BYTES_MAX,
     ) -> HttpResponse:
-        """One attempt. The answer is a success, or has an `expected` status. `doing` completes "cannot ...". `missing`: the
-        name for ObjectMissing."""
+        """Send a request once, and return a success or an answer with an `expected` status. `doing` completes "cannot ...".
+        `missing`: the name for ObjectMissing."""
         if request.method in ("PUT", "POST"):
             request = request._replace(headers={**request.headers, "content-length": str(sum(map(len, request.body)))})
         target = (f"/{quote(request.key)}" if request.key else "") + (f"?{query_of(request.query)}" if request.query else "")
@@ -157,7 +157,7 @@ class BucketConnection:
         return self._http.send(request.method, url, doing, {**signed, **unsigned}, request.body, most)
 
     def _may_pass(self, error: ObjectDenied) -> bool:
-        """Commands do not wait for a permission: many try what they may do, and the others have a user to tell."""
+        """Whether a denial may be temporary. Commands do not wait for a permission: they are probing, or can tell a user."""
         if isinstance(error, KeysRefused):
             return True
         if not caller_retries.get():
@@ -191,7 +191,7 @@ class BucketConnection:
         return self._last
 
     def _corrected(self, answer: HttpResponse, account: CloudAccount, secret: Secret) -> bool:
-        """After a refusal: whether there is another region or other credentials to try."""
+        """Whether there is another region or other credentials to try after a refusal."""
         region = _region_in(answer) if answer.status <= 400 else ""
         # The answer to HEAD has no code.
         is_denied = isinstance(faults.refusal(answer, "", None), ObjectDenied) or (answer.status == 400 and not answer.body)
@@ -211,7 +211,7 @@ class BucketConnection:
             _log.warning("the store's clock differs from this machine's; signing with the store's", by_s=round(answer.ahead_s))
 
     def _search(self) -> tuple[object, CloudAccount]:
-        """The given keys win over the files of keys, and those over the environment. Those of two places are never mixed."""
+        """Find credentials: the given keys, or else files of keys, or else the environment. Two places are never mixed."""
         self._looked_s = self._searched_s = self._clock()
         start, files = self.bucket.cloud.variables, _files_of_keys(self.bucket)
         before = _stamps(files)
@@ -225,7 +225,7 @@ class BucketConnection:
         return _stamps([*_files_of_keys(self.bucket), *account.files])
 
     def _search_again(self) -> None:
-        """The old credentials stay if there are no new ones: their file may be half written."""
+        """Look for new credentials, and keep the old ones if there are none: their file may be half written."""
         is_changed = self._account is not None and self._stamps != self._present_stamps(self._account)
         if is_changed or self._clock() >= self._searched_s + _LOOK_S:
             with contextlib.suppress(ObjectStoreError):
@@ -252,7 +252,7 @@ def _stamps(files: Sequence[str]) -> list[object]:
 
 
 def _files_of_keys(bucket: BucketUrl) -> list[str]:
-    """In the order of priority. The last ones need no setting, so they reach a process that has started with other keys."""
+    """The files of keys, by priority. The last ones need no setting, so they reach a process that has other keys."""
     named = os.environ.get(KEYS_VARIABLE)
     return [*([named] if named else []), *(f"{os.path.expanduser(one)}/{bucket.bucket}.env" for one in KEYS_FOLDERS)]
 
@@ -269,7 +269,7 @@ def _advice(place: str, files: Sequence[str]) -> str:
 
 
 def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
-    """Its lines are NAME=VALUE, perhaps as for a shell. To ignore those would silently select other credentials."""
+    """Parse a file of NAME=VALUE lines, also in a shell's syntax. To ignore those would silently select other keys."""
     try:
         with open(path, errors="replace") as file:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]

@@ -60,7 +60,7 @@ def is_page(body: Buffer) -> bool:
 
 
 def require_store(answer: HttpResponse, method: str, doing: str, *, is_for_object: bool) -> None:
-    """Raises Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
+    """Raise Unreachable if a proxy has answered in the store's place. Its 200 would lose a write, and its 404 would deny an
     object that exists. A store names its errors, except to HEAD."""
     if answer.status == 200 and is_for_object and not (method == "GET" and "etag" in answer.headers):
         is_foreign = is_page(answer.body) if method == "GET" else method != "POST" and bool(answer.body)

@@ -27,7 +27,7 @@ _OF_GCLOUD: Final = "~/.config/gcloud/application_default_credentials.json"
 
 
 class GcsAccount:
-    """See CloudAccount."""
+    """The CloudAccount of Google Cloud Storage."""
 
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket

@@ -52,7 +52,7 @@ class HttpResponse(NamedTuple):
 
 
 class Http:
-    """Thread-safe. It follows the environment variables for proxies and certificates."""
+    """A thread-safe HTTP client. It follows the environment variables for proxies and certificates."""
 
     def __init__(self) -> None:
         self._pools: dict[str, urllib3.PoolManager] = {}
@@ -109,7 +109,7 @@ class Http:
 
 
 def proxy_for(url: str) -> str | None:
-    """From HTTPS_PROXY, HTTP_PROXY and NO_PROXY."""
+    """The proxy for a URL according to HTTPS_PROXY, HTTP_PROXY and NO_PROXY, if any."""
     parts = urlsplit(url)
     proxy = None if urllib.request.proxy_bypass(parts.netloc) else urllib.request.getproxies().get(parts.scheme)
     return proxy if proxy is None or "://" in proxy else f"http://{proxy}"
@@ -137,7 +137,7 @@ def date_of(text: str) -> int:
 
 
 def range_header(offset: int, length: int | None) -> dict[str, str]:
-    """For the arguments of ObjectStore.get."""
+    """The Range header for the arguments of ObjectStore.get."""
     if offset < 0:
         return {"range": f"bytes={offset}"}
     return {"range": f"bytes={offset}-{offset + length - 1 if length else ''}"} if offset or length else {}
@@ -196,7 +196,7 @@ def _received(answer: Any, most: int, doing: str) -> Buffer:
 
 
 def _error_text(answer: Any) -> bytes:
-    """A text that is cut may lack its code. Then a passing fault would look permanent, and a missing bucket like an object."""
+    """Read an error's body, and raise if it is cut off. Without its code, the error would be misjudged."""
     text: bytes = answer.read(_ERROR_BYTES_MAX, decode_content=False)
     if answer.length_remaining and len(text) < _ERROR_BYTES_MAX:
         raise http.client.IncompleteRead(b"")
@@ -204,13 +204,13 @@ def _error_text(answer: Any) -> bytes:
 
 
 def _route(url: str) -> str:
-    """For messages: the server, and the proxy without its password."""
+    """The server, and any proxy without its password, for messages."""
     proxy = (proxy_for(url) or "").partition("://")[2].rpartition("@")[2].rstrip("/")
     return urlsplit(url).netloc + (proxy and f" through the proxy {proxy}")
 
 
 def _failure(error: BaseException, what: str) -> ObjectStoreError:
-    """Only the texts of the operating system and of OpenSSL are passed on: the others may repeat the URL."""
+    """Convert a failed request's error. Pass on only texts of the system and OpenSSL: others may repeat the URL."""
     kinds = urllib3.exceptions
     kind = Unreachable if isinstance(error, kinds.ConnectTimeoutError | kinds.ProxyError) else ObjectStoreError
     while (cause := error.__cause__ or error.__context__) is not None and isinstance(error, kinds.HTTPError):

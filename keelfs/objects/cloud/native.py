@@ -56,7 +56,7 @@ class Got(NamedTuple):
 
 
 class Native:
-    """Thread-safe. None or False means that the caller must make the request. Keys include the URL's prefix."""
+    """Requests through obstore. Thread-safe. None or False: the caller must make the request. Keys include the URL's prefix."""
 
     def __init__(self, connection: BucketConnection) -> None:
         self._connection = connection
@@ -66,7 +66,7 @@ class Native:
         self._misses = {"get": 0, "put": 0, "size": 0, "delete": 0}  # requests since the last success
 
     def get(self, key: str, name: str, offset: int, length: int | None, **conditions: str) -> Got | None:
-        """See ObjectStore.get. `conditions`: if_match and version. Raises ObjectMissing with `name`."""
+        """Read as ObjectStore.get does. `conditions`: if_match and version. Raises ObjectMissing with `name`."""
         span = {"suffix": -offset} if offset < 0 else {"offset": offset} if length is None else (offset, offset + length)
         options = {**conditions, "range": span} if offset or length else conditions
 
@@ -87,7 +87,7 @@ class Native:
         return self._attempt("get", call) if _is_kept(key) else None
 
     def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> str | None:
-        """Returns the ETag; obstore fails without one. `settings`: those of obstore that choose a checksum."""
+        """Upload an object, and return its ETag; obstore fails without one. `settings`: obstore's choice of a checksum."""
         bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)
@@ -99,11 +99,11 @@ class Native:
         return self._attempt("put", call, settings, headers) if _is_kept(key) else None
 
     def size(self, key: str) -> int | None:
-        """Of an object that should exist: a missing one counts as a failure."""
+        """The size of an object that should exist: a missing one counts as a failure."""
         return self._attempt("size", lambda client: int(client.head(key)["size"])) if _is_kept(key) else None
 
     def delete(self, keys: Sequence[str]) -> bool:
-        """In bulk where the cloud can, and else in parallel."""
+        """Delete objects: in bulk where the cloud can, and else in parallel."""
         return all(map(_is_kept, keys)) and bool(self._attempt("delete", lambda client: client.delete(keys) is None))
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ class Native:
 
 
 def _is_kept(key: str) -> bool:
-    """obstore drops a slash at either end of a key, and so reaches another object. It refuses the other odd keys."""
+    """Whether obstore keeps a key as it is. It drops a slash at either end, and refuses the other odd keys."""
     return key == key.strip("/")
 
 

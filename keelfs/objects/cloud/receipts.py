@@ -19,7 +19,7 @@ _MD5_CHARS: Final = 32
 
 
 def require_stored(body: Sequence[Buffer], etag: str, size_in_store: Callable[[], int], doing: str) -> None:
-    """Raises ObjectStoreError, a transient one if the store lacks the object."""
+    """Verify an upload by its ETag or size. Raises ObjectStoreError, a transient one if the store lacks the object."""
     size, etag = sum(map(len, body)), etag.strip('"').lower()
     if size <= HASHED_BYTES_MAX and len(etag) == _MD5_CHARS:
         digest = hashlib.md5(usedforsecurity=False)

@@ -24,7 +24,7 @@ _DEFAULT_REGION: Final = "us-east-1"
 
 
 class S3Account:
-    """See CloudAccount."""
+    """The CloudAccount of S3."""
 
     def __init__(self, bucket: BucketUrl, variables: Mapping[str, str], profile: str) -> None:
         self._bucket = bucket

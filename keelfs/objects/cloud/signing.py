@@ -20,13 +20,13 @@ def stamp_of(now_s: float) -> str:
 
 
 def query_of(parameters: Mapping[str, str]) -> str:
-    """In the canonical form."""
+    """Encode parameters as a query in the canonical form."""
     return "&".join([f"{name}={quote(value, safe='')}" for name, value in sorted(parameters.items())])
 
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """For one store and one set of keys. The names of headers are in lower case."""
+    """Signs requests to one store with one set of keys. The names of headers are in lower case."""
 
     algorithm: str
     brand: str  # starts the names of the parameters

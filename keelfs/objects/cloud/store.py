@@ -111,7 +111,7 @@ class CloudStore:
         probe(self, reading)
 
     def make(self) -> bool:
-        """See Container. It is not an error if the credentials may use the bucket but not look at it."""
+        """Create the bucket if it is missing (see Container). Credentials that may use it but not look at it will do."""
         name, connection = self.bucket.bucket, self.connection
         look, _ = connection.login()[0].creation()
         if connection.ask(look, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
@@ -126,7 +126,7 @@ class CloudStore:
         self.connection.login()
 
     def signer(self) -> Signer:
-        """With the present keys."""
+        """A signer with the present keys. Finds out the bucket's region first, if necessary."""
         has_region = self.connection.bucket.region or self.bucket.endpoint or self.connection.was_accepted
         # A mirror's source may be away, and the URLs for the mirror's own store wait for this call.
         if not has_region and time.monotonic() >= self._asked_region_s + _ASK_REGION_S:
@@ -154,7 +154,7 @@ class CloudStore:
         return _CRC64 if self._verifies_crc64 else _SHA256_HEADER if self.connection.md5.is_needed else _SHA256
 
     def _refuses_a_wrong_crc64(self) -> bool | None:
-        """Many stores ignore a checksum that they do not know. None: ask again."""
+        """Whether the store rejects a wrong CRC-64; many ignore a checksum that they do not know. None: ask again."""
         name = f"{self.bucket.prefix}probe-{secrets.token_hex(8)}"
         headers = {**dict(self.bucket.upload_headers), "x-amz-checksum-crc64nvme": "AAAAAAAAAAA="}
         try:

@@ -25,7 +25,7 @@ _EXISTS: Final = 412
 
 
 class UrlClient:
-    """Thread-safe. Calls block, and raise ObjectStoreError. `key` names the object in errors."""
+    """Uses presigned URLs. Thread-safe. Calls block, and raise ObjectStoreError. `key` names the object in errors."""
 
     def __init__(self) -> None:
         self._http = Http()
@@ -33,7 +33,7 @@ class UrlClient:
         self._has_answered = False
 
     def get(self, url: str, key: str, offset: int = 0, length: int | None = None) -> Buffer:
-        """See ObjectStore.get."""
+        """Read an object or a range of it from a URL, as ObjectStore.get does."""
         answer = self._send("GET", url, f"read {key}", key, range_header(offset, length), (), BEYOND_END)
         return range_of(answer, offset, length, f"read {key}")
 
@@ -46,7 +46,7 @@ class UrlClient:
         return answer.status != _EXISTS
 
     def _size(self, url: str, key: str) -> int:
-        """A URL for GET is not valid for HEAD."""
+        """An object's size, from a GET of one byte: a URL for GET is not valid for HEAD."""
         answer = self._send("GET", url, f"look at {key}", key, range_header(0, 1), (), BEYOND_END)
         total = answer.headers.get("content-range", "").rpartition("/")[2]
         return int(total) if total.isdecimal() else len(answer.body)

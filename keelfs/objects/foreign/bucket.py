@@ -45,7 +45,7 @@ class Foreign(NamedTuple):
 
 
 class ForeignBucket:
-    """Thread-safe. All methods raise ObjectStoreError. Keys include the URL's prefix."""
+    """A bucket of other programs' objects. Thread-safe. All methods raise ObjectStoreError. Keys include the URL's prefix."""
 
     def __init__(self, place: BucketUrl, *, profile: str = "") -> None:
         """`profile`: of ~/.aws; it replaces the credentials of this process."""
@@ -67,14 +67,14 @@ class ForeignBucket:
             ]
 
     def head(self, key: str) -> Foreign:
-        """Raises ObjectMissing."""
+        """Describe an object. Raises ObjectMissing."""
         answer = self.connection.ask(BucketRequest("HEAD", key), f"look at {self.name(key)}", self.name(key))
         length = answer.headers.get("content-length", "")
         return self._of_answer(key, int(length) if length.isdecimal() else -1, answer)
 
     def read(self, key: str, etag: str, version: str, start: int, length: int) -> tuple[Buffer, Foreign]:
-        """Exactly `length` (> 0) bytes, and the object. An empty `etag` or `version` matches any. Raises ObjectMissing,
-        ObjectChanged."""
+        """Read exactly `length` (> 0) bytes, and describe the object. An empty `etag` or `version` matches any. Raises
+        ObjectMissing, ObjectChanged."""
         conditions = ({"if_match": f'"{etag}"'} if etag else {}) | ({"version": version} if version else {})
         got = self._native.get(key, self.name(key), start, length, **conditions) if length >= LARGE_BYTES else None
         if got is not None and len(got.data) == length:
@@ -85,7 +85,7 @@ class ForeignBucket:
         return self.connection.retried(lambda: self._read(key, etag, version, start, length))
 
     def upload_headers(self, mtime_ns: int) -> dict[str, str]:
-        """For a new object with this time."""
+        """The headers for a new object with this modification time."""
         return {**dict(self.place.upload_headers), self._mtime_header: f"{Decimal(mtime_ns) / _GIGA:f}"}
 
     def close(self) -> None:

@@ -37,7 +37,7 @@ class Reference(NamedTuple):
 
 
 def encode(reference: Reference, block_id: BlockId) -> bytes:
-    """Raises ValueError if the names are too long."""
+    """Encode a reference as an object. Raises ValueError if the names are too long."""
     text = json.dumps(reference._asdict() | {"block": block_id}, ensure_ascii=False).encode()
     if len(text) > _TEXT_BYTES:
         raise ValueError(f"the names of {reference} are too long for a reference")

@@ -38,7 +38,7 @@ def is_followed(key: str) -> bool:
 
 
 class Sources:
-    """Thread-safe. `urls`: the setting `sources`; replace it when that changes."""
+    """The buckets that a volume reads in place. Thread-safe. `urls`: the setting `sources`; replace it when that changes."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         self.urls = urls
@@ -51,8 +51,8 @@ class Sources:
         return max((one for one in found if scheme in ("", one.scheme)), key=lambda one: len(one.prefix), default=None)
 
     def read(self, reference: Reference, start: int, length: int) -> tuple[Buffer, Foreign]:
-        """`length` bytes from `start` of what a reference refers to, and their object. Raises ObjectStoreError, but never
-        ObjectMissing: that would mean that the slice is gone."""
+        """Read `length` bytes from `start` of what a reference refers to, and describe their object. Raises ObjectStoreError,
+        but never ObjectMissing: that would mean that the slice is gone."""
         bucket, key, etag, version, offset, scheme = reference
         place = self.covering(bucket, key, scheme)
         if place is None:

@@ -37,7 +37,7 @@ _OF_OPERATORS: Final = (facts.HealthFacts, facts.NodeClock, facts.Versions, fact
 
 
 class ClusterProbes:
-    """`replies`: what the nodes have answered, for a bundle, by the name of its file."""
+    """Probes a cluster. `replies`: what the nodes have answered, for a bundle, by the name of its file."""
 
     def __init__(self, probes: Probes, scope: DoctorScope, remote: Remote) -> None:
         self.replies: dict[str, Probe[Message]] = {}
@@ -72,7 +72,7 @@ class ClusterProbes:
         return contextlib.closing(AdminClient(addresses, self._probes.limit_s, tls=remote.tls, insecure=remote.insecure))
 
     def _ask(self, address: str, call: Callable[[AdminClient], _T], steps: int = 2) -> Probe[_T]:
-        """A failure only skips the check: `health` reports it."""
+        """Start a probe that calls one node. A failure only skips the check: `health` reports it."""
 
         def ask() -> _T | facts.Unknown:
             try:
@@ -170,7 +170,7 @@ class ClusterProbes:
                 )
 
     def _observe_group(self, view: ClusterView) -> None:
-        """A further Raft group has its own ports, and shares the machines with the first."""
+        """Probe the nodes of a further Raft group, which has its own ports but shares the machines with the first."""
         for node in view.nodes:
             if node.answers:
                 client = parse_address(node.client).told_by(self._remote.clients[0])
@@ -179,7 +179,7 @@ class ClusterProbes:
                 self.replies[f"members-{node.name}-group-{view.group}"] = self._ask(node.admin, AdminClient.members)
 
     def _ask_groups(self, view: ClusterView, call: Callable[[Leaders], _T]) -> Probe[_T]:
-        """As `_ask`, at the groups that have a leader."""
+        """Start a probe that calls the groups that have a leader. A failure only skips the check."""
 
         def ask() -> _T | facts.Unknown:
             try:
@@ -190,7 +190,7 @@ class ClusterProbes:
         return self._probes.start(ask, 2)
 
     def _observe_volumes(self, roles: set[Role] | None) -> bool:
-        """Returns whether a session could be opened."""
+        """Probe the volumes and their stores. Returns whether a session could be opened."""
         remote = self._remote
         if roles is not None and not roles & {Role.ADMIN, Role.MOUNT}:
             urls, why = [], "this needs a grant to mount"
@@ -228,7 +228,7 @@ def _mounts(client: AdminClient) -> activity_pb2.MountsReply:
 
 
 def _clock(client: AdminClient) -> facts.NodeClock:
-    """The node has read its clock at some moment of the call. The shortest of several calls says best when."""
+    """Measure a node's clock offset. It is read at some moment of a call, so the shortest of several calls is used."""
     readings = []
     for _ in range(_CLOCK_READINGS):
         before_s = time.time()

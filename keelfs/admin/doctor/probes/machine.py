@@ -66,7 +66,7 @@ def observe(probes: Probes, scope: DoctorScope) -> None:
 
 
 def _fuse(*, needed: bool) -> facts.Fuse:
-    """Mounts an empty directory and reads the kernel's offer. A version number would not show what was backported."""
+    """Mount an empty directory and read the kernel's offer. A version number would not show what was backported."""
     options = kernel_mount.MountOptions(fsname="doctor", subtype="keelfs-doctor", allow_other=False)
     path = tempfile.mkdtemp(prefix="keelfs-doctor-")
     try:
@@ -144,7 +144,7 @@ def space(use: str, path: Path, free_share: float = 0.0) -> facts.SpaceFacts:
 
 
 def _fsync(directory: Path) -> facts.FsyncFacts:
-    """Overwrites one block of a file without a name, as the log overwrites preallocated space."""
+    """Time fdatasync by overwriting one block of a file without a name, as the log overwrites preallocated space."""
     durations_s, block = [], os.urandom(4096)
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(_FSYNCS):

@@ -36,7 +36,7 @@ def _device(mountpoint: Path) -> str:
 
 
 def observe(probes: Probes, mount: MountTableEntry) -> Probe[MountReport]:
-    """Returns the probe for the mount's report."""
+    """Start the probes of a mount, and return the one for its report."""
     path, served = mount.mountpoint, served_at(mount)
     record = MountRecord(served)
     pid = record.pid()
@@ -60,7 +60,7 @@ def observe(probes: Probes, mount: MountTableEntry) -> Probe[MountReport]:
 
 
 def _statfs(path: Path) -> int | facts.Unknown:
-    """The errno, or 0. The kernel never answers statfs(2) from a cache."""
+    """Call statfs(2), which the kernel never answers from a cache, and return the errno or 0."""
     try:
         is_asked = os.statvfs(path).f_bsize > 0
     except OSError as error:

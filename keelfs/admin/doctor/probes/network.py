@@ -38,7 +38,7 @@ class _Visit(NamedTuple):
 
 
 def observe(probes: Probes, name: str, ports: Sequence[facts.PortFacts], ca: Path | None) -> None:
-    """`ports`: the client port, the admin port, and perhaps the peer port. `ca`: None without TLS."""
+    """Start the probes of a node's client port, admin port, and perhaps peer port. `ca`: None without TLS."""
     trips = [probes.start(partial(_round_trip_s, port.address, probes.limit_s), steps=2) for port in ports]
     visit = probes.start(partial(_visit, ports[0].address, ca, probes.limit_s), steps=3)
     probes.observe(facts.ReachabilityFacts, name, partial(_ports, ports, trips, visit), steps=4)
@@ -86,7 +86,7 @@ def _tcp_info(connection: socket.socket) -> tuple[int, ...]:
 
 
 def _round_trip_s(address: str, limit_s: float) -> float | facts.Unknown:
-    """As the kernel has measured it, so that the load of this process does not count."""
+    """The shortest round trip to an address as the kernel measures it, so that this process's load does not count."""
     trips_us = []
     for _ in range(_CONNECTIONS):
         try:
@@ -114,7 +114,7 @@ def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unkn
 
 
 def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.RouteFacts | facts.Unknown:
-    """Sends a frame without its last byte, which the node never looks at, and waits until TCP has acknowledged all of it."""
+    """Test the route with a large frame, and wait until TCP acknowledges it. Without its last byte, the node ignores it."""
     until_s, arrived = time.monotonic() + limit_s, False
     try:
         connection.sendall(MAGIC + framed(bytes(_LARGE_BYTES))[:-1])

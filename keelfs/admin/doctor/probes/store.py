@@ -43,7 +43,7 @@ _READS: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class _Attached:
-    """`signed`: presigned URLs of a missing object, one for each store, or why the leader gives none."""
+    """What a session has shown. `signed`: presigned URLs of a missing object, one for each store, or why there are none."""
 
     settings: VolumeSettings
     terms: Terms
@@ -52,7 +52,7 @@ class _Attached:
 
 
 def observe(probes: Probes, remote: Remote, urls: Sequence[VolumeUrl], *, needs_keys: bool) -> bool:
-    """Returns whether a session could be opened. `needs_keys`: missing credentials for the store are a problem."""
+    """Probe sessions and stores; return whether a session opened. `needs_keys`: missing store credentials are a problem."""
     sessions = {url: probes.start(partial(_attach, remote, url, probes.limit_s), steps=4) for url in urls}
     for url, session in sessions.items():
         name = f"{url.volume}/{url.subdir.decode(errors='replace')}".rstrip("/")

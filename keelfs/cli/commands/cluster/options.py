@@ -64,7 +64,7 @@ NO_NODE: Final = NodeAddresses("", "")
 
 @contextlib.contextmanager
 def asked_as(made: NodeSettings, server: str, admin_at: str) -> Iterator[AdminClient]:
-    """`asked`. If no client certificate is configured, it uses admin.crt beside the node's certificate, or else the node's.
+    """Yield a client as `asked` does. Without a configured certificate, use admin.crt beside the node's, or else the node's.
     Raises ClientError, also if the node itself could not connect."""
     addresses = server_admin_addresses(server, admin_at)
     tls = settings().tls_files(addresses) or _beside_node(made)

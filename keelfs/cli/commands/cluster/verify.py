@@ -73,7 +73,7 @@ def verify(
 
 
 def _compare(client: AdminClient, server: str, timeout_s: float, start: bytes, option: str) -> Comparison:
-    """`option`: names the client's Raft group."""
+    """Compare the nodes' states with a progress bar. `option` names the client's Raft group."""
     reached = start
     with progress("comparing keys") as bar:
         task = bar.add_task("comparing keys", total=None)

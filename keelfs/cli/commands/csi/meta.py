@@ -93,7 +93,7 @@ def _values(file: Path) -> Values:
 
 
 def _parsed(stores: list[str], restore: str) -> Values:
-    """`restore`: TICKET[@TIME]. They are one value, so that the time of an old restore cannot apply to a later one."""
+    """Parse the backup options. `restore` is TICKET[@TIME]: one value, so an old time cannot apply to a later restore."""
     from keelfs.cli.commands.backup import time_ns
     from keelfs.csi.meta.backups import Values
 

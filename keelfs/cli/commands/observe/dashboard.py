@@ -98,7 +98,7 @@ def _observer(namespace: str) -> KubernetesObserver:
 
 
 def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Path | None) -> tuple[str, int]:
-    """Raises ClientError if logins would cross a network in plain text."""
+    """Parse --listen. Raises ClientError if logins would cross a network in plain text."""
     try:
         host, port = split_address("listen", listen)
     except ServerError as error:
@@ -117,7 +117,7 @@ def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Pa
 
 
 def _require_role(clients: Clients) -> None:
-    """Status needs the same roles as a dashboard. A cluster that is down is no reason not to start."""
+    """Check the dashboard's role by asking for the status, which needs the same. If the cluster is down, only warn."""
     clients.find_groups(clients.borrowed)  # so that visitors can log in while the first Raft group is down
     try:
         with contextlib.closing(clients.patient()) as client:

@@ -32,7 +32,7 @@ from keelfs.config.target import mount_of
 
 
 def _mountpoint(text: str) -> Path:
-    """Typer itself would stat(2) a Path, and hang with the mount."""
+    """Parse a mountpoint without touching it. Typer itself would stat(2) a Path, and hang with the mount."""
     if text.startswith(SCHEME):
         raise typer.BadParameter("name a mountpoint on this machine; for a whole cluster, use `keelfs top`")
     return Path(text)
@@ -54,7 +54,7 @@ class Selection:
     errors: Annotated[bool, typer.Option("--errors", help="Only operations that fail.")] = False
 
     def filter(self, mountpoint: Path) -> Filter:
-        """Raises a usage error."""
+        """The filter that the options describe. Raises a usage error."""
         operations = [name for name in self.operation.split(",") if name]
         if unknown := [name for name in operations if name not in GROUPS]:
             raise typer.BadParameter(f"there is no operation {unknown[0]!r}; use {', '.join(sorted(GROUPS))}")
@@ -159,7 +159,7 @@ def profile(
 
 
 def _nothing(selection: Selection) -> str:
-    """Repeats the threshold, because a bare number means seconds."""
+    """The message for an empty result. It repeats the threshold, because a bare number means seconds."""
     if selection == Selection():
         return "no operations"
     threshold = f" of {duration_text(parse_duration(selection.slower_than))} or more" if selection.slower_than else ""
