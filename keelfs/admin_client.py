@@ -425,7 +425,7 @@ class AdminClient:
     # one node
 
     def status(self, *, brief: bool = False) -> admin_pb2.StatusReply:
-        """One node's status. `brief`: list only sessions whose certificate expires soon, count all by CA, and no inodes."""
+        """One node's status. `brief`: list only sessions whose certificate expires soon, count all by CA, count no inodes."""
         return self._call_node("Status", admin_pb2.StatusRequest(brief=brief))  # type: ignore[no-any-return]
 
     def checkpoint(self) -> int:
@@ -451,7 +451,7 @@ class AdminClient:
         return int(self._call("Repair", request, timeout_s=_LONG_S).changes)
 
     def changelog_stat(self, volume: str = "") -> changelog_pb2.StatReply:
-        """The extent of one node's changelog; with `volume`, in the Raft group that has it."""
+        """The range of one node's changelog. `volume` selects the Raft group that has this volume."""
         request = changelog_pb2.StatRequest(volume=volume)
         return next(self._referred(lambda client: [AdminClient._call_node(client, "Changelog.Stat", request)]))  # type: ignore[no-any-return]
 

@@ -43,7 +43,7 @@ class _Connection(H11Protocol):
         self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
 
     def _drop_if_unread(self) -> None:
-        """Abort the connection if it is closing or has unsent data: the client may never read that."""
+        """Abort the connection if it is closing or has unsent data, which the client may never read."""
         self._end = self.loop.call_later(_LIFE_S, self._drop_if_unread)
         if self.transport.is_closing() or self.transport.get_write_buffer_size():
             self.transport.abort()

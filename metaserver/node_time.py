@@ -59,7 +59,7 @@ class NodeTime:
         return self._wall_ns
 
     def continue_from(self, wall_ns: int) -> None:
-        """Continue from the last entry's time of day, after an election. If the own clock differs much, that is a jump."""
+        """Continue from the last entry's time of day, after an election. If this node's clock is far off, that is a jump."""
         now_ns, self._wall_ns = self._watch_clock(), wall_ns
         theirs_ns = wall_ns + self.steady_ns() - self._logged_ns() - now_ns
         if now_ns >= self._doubt_ends_ns and abs(theirs_ns - self._ahead_ns) > JUMP_NS:

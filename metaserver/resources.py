@@ -51,7 +51,7 @@ class ServerResources:
         return self.changelog.last.index if self.changelog is not None else 0
 
     def position(self) -> int:
-        """The index of the changelog's newest record, which readers now get at once because a mirror waits for it."""
+        """The index of the changelog's newest record. Readers get the record at once, because a mirror waits for it."""
         return self.changelog.hurry() if self.changelog is not None else 0
 
     def own_admin(self) -> str:

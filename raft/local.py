@@ -237,7 +237,7 @@ class LocalReplicator:
 
     @property
     def space_low(self) -> bool:
-        """Whether the disk has no room for the next log segment. The rest is for deletions: refuse what needs space."""
+        """Whether the disk has no room for the next log segment. If so, refuse operations that do not free space."""
         return self._wal is not None and self._wal.space_low
 
     # -- one batch -----------------------------------------------------------------------------------------------------------

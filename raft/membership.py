@@ -52,7 +52,7 @@ class Member:
 @dataclass(frozen=True, slots=True)
 class Membership:
     """The cluster's `members`, sorted by name. `index` is the log entry that set them, 0 for the initial membership. `voters`
-    are their names, and `quorum` is how many of them make a majority: both are asked for at every entry."""
+    names those that vote, and `quorum` is how many of them make a majority: both are asked for at every entry."""
 
     members: tuple[Member, ...] = ()
     index: int = 0

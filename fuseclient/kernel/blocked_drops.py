@@ -40,7 +40,7 @@ def around(reads: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
 async def without_old_pages(
     whole: asyncio.Future[None], blockers: Callable[[], Blockers], drop: Callable[[int, int], asyncio.Future[None] | None]
 ) -> None:
-    """Wait until no old page is visible. `whole` awaits all pages; `drop` begins a range, or returns None if it is done."""
+    """Wait until no old page is visible. `whole` is the drop of all pages. `drop` starts on a range; None if it is done."""
     await asyncio.wait([whole], timeout=BLOCKED_S)
     while not whole.done():
         reads, truncating = blockers()

@@ -71,7 +71,7 @@ class NodeTable:
 
 
 class UncountedNodes(NodeTable):
-    """A node table that counts nothing. It needs no memory, and assumes that the kernel has all inodes."""
+    """A node table for a mount that keeps nothing per inode. It needs no memory, and assumes that the kernel has them all."""
 
     __slots__ = ()
     is_exact = False

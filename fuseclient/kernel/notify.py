@@ -256,7 +256,7 @@ class KernelNotifier:
             self.invalidated.mark(ino)
 
     def drop_written(self, ino: int, offset: int, length: int) -> None:
-        """Drop the pages of a write's refused part. The WRITE keeps its last page locked only if nobody can read it."""
+        """Drop the pages of a write's refused part. The WRITE keeps only an incomplete page locked, which nobody can read."""
         self.changed_here(ino)
         key = (self._nodes.nodeid(ino), offset, length)
         if self._started and length > 0:
@@ -362,7 +362,7 @@ class KernelNotifier:
         return self.pages.dropped(self._nodes.nodeid(ino))
 
     def settled(self) -> Awaitable[None] | None:
-        """Wait for all invalidations so far; None if they are done (see KernelCache)."""
+        """An awaitable that completes when all invalidations so far are done; None if they are (see KernelCache)."""
         waiting = self.pages.settled() + self._names_settled()
         return _all(waiting) if waiting else None
 
@@ -370,14 +370,14 @@ class KernelNotifier:
         return [written for queue in (self.names, self.former_names) if (written := queue.settled()) is not None]
 
     def cleared(self, inodes: Sequence[int]) -> Awaitable[None] | None:
-        """Wait until the kernel shows no outdated name, and no outdated page of these inodes. None: it shows none."""
+        """An awaitable that completes when the kernel shows no outdated name, nor page of these inodes; None if so now."""
         names, expired_s = self._names_settled(), self._expired_s
         pages = {ino: drop for ino in inodes if (drop := self.dropped(ino)) is not None}
         return self._clear(names, expired_s, pages) if names or pages or expired_s > time.monotonic() else None
 
     async def _clear(self, names: list[asyncio.Future[None]], expired_s: float, pages: dict[int, asyncio.Future[None]]) -> None:
-        """Wait for the drops of names and pages. A name's may be blocked by a request that waits for another mount, which waits
-        for this one. So that wait ends after CACHED_S: with the default --entry-cache, the name has expired by then."""
+        """Wait until names and pages are dropped. A request that waits for another mount, which waits for this one, may block a
+        name's drop. So that wait ends after CACHED_S: with the default --entry-cache, the name has expired by then."""
         if names:
             await asyncio.wait(names, timeout=CACHED_S)
         if (left_s := expired_s - time.monotonic()) > 0:

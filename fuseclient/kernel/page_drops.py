@@ -29,7 +29,7 @@ class Order(NamedTuple):
 
 
 class PageDrops:
-    """Drops pages from threads: per inode, at most one order queued and one being written. `write` is False if unmounted."""
+    """Drops pages in threads; an inode has at most one queued and one running order. `write` returns False once unmounted."""
 
     def __init__(self, write: Callable[[bytes], bool]) -> None:
         self.busy = False  # something is queued or being written

@@ -27,7 +27,7 @@ FOR_KERNEL: Final = os.O_ACCMODE | os.O_DIRECT
 
 
 def _digest(segment: bytes) -> bytes:
-    """Hash a segment without its trailing zeros, so growth changes nothing. A CRC would miss pages that hold their own."""
+    """Hash a segment without trailing zeros, so growth changes nothing. A CRC would miss pages that hold their own CRC."""
     data = segment.rstrip(b"\0")
     return hashlib.sha256(data).digest()[:_DIGEST_BYTES] if data else _OF_ZEROS
 

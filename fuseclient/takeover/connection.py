@@ -34,7 +34,7 @@ _RESEND: Final = p.OUT_HEADER.pack(p.OUT_HEADER_BYTES, Notify.RESEND, 0)
 
 @dataclass(frozen=True, slots=True)
 class SavedConnection:
-    """What INIT has settled. `source`: volume and directory. `reply`: in hex. `path`, `device`: if a worker has mounted."""
+    """The result of INIT. `source`: volume and directory. `reply`: in hex. `path`, `device`: of a mount that a worker made."""
 
     source: str
     minor: int

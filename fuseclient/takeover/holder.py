@@ -73,7 +73,7 @@ class HolderCommand(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class HolderPlan:
-    """What a holder is to do. `attach`: another process mounts and unmounts. `fd`: from a worker whose holder has died."""
+    """A holder's task. `attach`: another process mounts and unmounts. `fd`: a worker's descriptor, if its holder has died."""
 
     directory: Path
     url: VolumeUrl
@@ -336,7 +336,7 @@ class Holder:
 
 
 def _require_own(directory: Path) -> None:
-    """Raise ClientError if other users can write to the directory, and so plant links or takeover records. Also OSError."""
+    """Raise ClientError if other users can write to the directory: they could plant links or records. May raise OSError."""
     found = directory.stat()
     if found.st_uid != os.geteuid() or found.st_mode & 0o022:
         raise ClientError(

@@ -64,7 +64,7 @@ async def recover(records: VolumeRecords, worker: WorkerSession, files: FileSyst
 
 
 async def _cancel_wait(records: VolumeRecords, meta: MetaClient, seq: int) -> None:
-    """Cancel an inherited wait for a lock. The kernel asks again; if it was granted meanwhile, its owner gets it at once."""
+    """Cancel an inherited wait for a lock. The kernel asks again, and gets the lock at once if it was granted meanwhile."""
     try:
         await meta.change(pb.Request(cancel_lock=pb.CancelLock(seq=seq)))
     except FsError as error:

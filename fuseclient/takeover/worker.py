@@ -231,7 +231,7 @@ class Worker:
         self._leaving = self._leaving or self._tasks.start(self._left(driver))
 
     async def _left(self, driver: RecordingDriver) -> None:
-        """Store what can be stored quickly, return the leases, and exit. The records have everything, but may be read late."""
+        """Store what can be stored quickly, return the leases, and exit. Other mounts should not wait for a late successor."""
         await asyncio.wait([self._tasks.start(self._store([]))], timeout=STORE_S)
         if driver.has_ended:  # unmounted: there will be no successor
             return

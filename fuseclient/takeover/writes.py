@@ -92,7 +92,7 @@ class RecordedWrites:
             self._requests.earlier[unique][WRITTEN] = pb.Response(count=size)
 
     def encrypt_with(self, data_keys: Iterable[bytes]) -> None:
-        """Encrypt recorded writes under the newest of the volume's data keys, given oldest first. Without any, do not."""
+        """Encrypt recorded writes with the newest of `data_keys` (oldest first). An unencrypted volume has no keys."""
         self._data_keys = list(data_keys)
         if self._data_keys:
             key = cipher.new_key()

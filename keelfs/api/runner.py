@@ -63,7 +63,7 @@ def _as_own_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def may_wait() -> bool:
-    """Whether this thread may block, unlike those that the client needs. The garbage collector can close a file in any."""
+    """Whether this thread may block; not if the client needs it. The garbage collector can close a file in any thread."""
     return not getattr(_thread_state, "is_own", False) and not in_worker()
 
 
@@ -131,7 +131,7 @@ class Runner:
 
     @property
     def is_current(self) -> bool:
-        """Whether the runner is usable. It is not in a forked child, or once the interpreter has stopped daemon threads."""
+        """Whether the runner is usable. False in a forked child, and once the interpreter has stopped its daemon threads."""
         return self is _runner and not sys.is_finalizing()
 
     def call(self, work: Callable[[], Awaitable[T]]) -> T:
@@ -292,7 +292,7 @@ def finish() -> None:
 
 
 def _finish_with_worker(started: Runner) -> None:
-    """Arrange to end the sessions when a multiprocessing worker, which runs no exit handlers, ends. Others would wait."""
+    """Make a multiprocessing worker, which runs no exit handlers, end its sessions. Otherwise others wait for its lease."""
     if (util := sys.modules.get("multiprocessing.util")) is None or not started.is_current:
         return
     if sys.modules["multiprocessing"].parent_process() is not None:

@@ -56,8 +56,8 @@ def make_directory(path: str | os.PathLike[str], mode: int = 0o700, *, strict: b
 
 
 def sync_directory(path: str | os.PathLike[str], *, strict: bool = False) -> None:
-    """Make a directory's entries durable. Some network file systems cannot, because their servers store names at once. That is
-    an error only with `strict`: a node's log and state must not rely on it."""
+    """Make a directory's entries durable. Some network file systems refuse this sync, because their servers store names at
+    once. That is an error only with `strict`: a node's log and state must not rely on it."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(fd)

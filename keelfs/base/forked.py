@@ -44,7 +44,7 @@ def silent(_title: str) -> AbstractContextManager[Callable[[int, int], None]]:
 
 
 class Processes(NamedTuple):
-    """Runs work in `most` processes at once; 0 = one for each core, up to eight. With 1, the caller does all the work."""
+    """Runs work in up to `most` processes; 0 = one for each core, up to eight. With 1, the caller does all the work."""
 
     most: int = 1
     progress: Progress = silent

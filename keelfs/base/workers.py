@@ -88,7 +88,7 @@ class Workers:
             return False
 
     def _grow(self) -> bool:
-        """Try to add a thread. False if there is none: the process has too many, or an early Python 3.12 is exiting."""
+        """Try to add a thread. False if the pool has none at all: the process has too many, or early Python 3.12 is exiting."""
         thread = _Worker(target=self._work, name=self._name, daemon=True)
         with contextlib.suppress(RuntimeError):
             thread.start()

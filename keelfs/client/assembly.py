@@ -93,7 +93,7 @@ class ClientConfig:
         return ""
 
     def has_cache(self, settings: VolumeSettings) -> bool:
-        """Whether the client uses a disk cache. For a file:// store only in a group: its data is on a disk already."""
+        """Whether the client uses a disk cache. A file:// store is on a disk already, so it is cached only for a group."""
         return bool(self.cache.limit_bytes) and (
             self.group is not None or not is_local(settings.mirror_store or settings.store_url)
         )

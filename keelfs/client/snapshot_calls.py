@@ -94,7 +94,7 @@ class SnapshotCalls(OperationsWrapper):
         meta.events.notification.subscribe(self._notified)
 
     def attach_kernel(self, cache: KernelCache) -> None:
-        """Keep the kernel's cache here, not in the file system, so that it invalidates nothing even after a takeover."""
+        """Withhold the kernel's cache from the file system, which therefore invalidates nothing, even after a takeover."""
         self._kernel = cache
 
     def _unneeded(self, *_: object) -> NoReturn:

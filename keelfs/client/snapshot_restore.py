@@ -50,7 +50,7 @@ class RestoredFiles(NamedTuple):
 
 
 class FileRestoreOptions(NamedTuple):
-    """What to restore. `path` and `to` start at the session's root (`top` in the volume), `files` at `path`; none = all."""
+    """What to restore. `path` and `to` start at the session's root, the volume's `top`. `files` start at `path`; none = all."""
 
     top: bytes
     path: bytes

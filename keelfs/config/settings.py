@@ -51,7 +51,7 @@ _BARE_RATE_MIN: Final = 100_000
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The site's settings. Every value is text as on the command line (but for switches), which its command parses."""
+    """The site's settings. Values other than switches are text as on the command line; the command that uses one parses it."""
 
     listen: str = "127.0.0.1:7420"
     admin: str = ""  # empty: the port after the one of `listen` or of the URL

@@ -261,7 +261,7 @@ class CommitSlices(Op):
 
 
 class NewFile(NamedTuple):
-    """A file of a batch. `uid`, `gid`, `chmod`: None keeps the create's. `at_ns`: of the create. `data`: the whole contents."""
+    """A file of a batch. `uid`, `gid`, `chmod`: None if not changed. `at_ns`: when it was created. `data`: all contents."""
 
     parent: Ino
     mode: int
@@ -475,7 +475,7 @@ class Clone(Op):
     sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class CreateSnapshot(Op):
-    """Snapshot a directory. Its `path` from the volume's root, with a leading "/", is only recorded, and only if right."""
+    """Snapshot a directory. `path`: from the volume's root, with a leading "/". It is only recorded, and only if correct."""
 
     ino: Ino
     name: bytes

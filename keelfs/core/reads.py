@@ -293,7 +293,7 @@ def _acl(txn: ReadTxn, inode: Inode, name: bytes) -> bytes:
 
 
 def access(txn: ReadTxn, ino: int, mask: int, cred: Cred) -> Inode:
-    """Check as access(2) does, even if `cred` does not enforce: EACCES unless it has all of `mask` (R 4, W 2, X 1)."""
+    """Raise EACCES unless `cred` has all of `mask` (R_OK, W_OK, X_OK), as access(2) does, even if `cred` does not enforce."""
     inode = load(txn, ino)
     if mask & ~7:
         raise FsError(errno.EINVAL, f"access mask {mask:#x}")

@@ -24,7 +24,7 @@ _ALL_SEQS: Final = 2**64 - 1
 
 
 def close(txn: WriteTxn, number: int, *, keep: bool = False) -> tuple[Granted, int]:
-    """Do one step of closing a session. Returns the granted requests and the work; the last step's is below STEP_WORK."""
+    """Do one step of closing a session. Returns the granted requests and the work; work below STEP_WORK means it is done."""
     value = txn.get(keys.session_acked(number))
     acked = None if value is None else codec.decode_acked(value)
     # A scan from the start would pass all the keys that the earlier steps have deleted.

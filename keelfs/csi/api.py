@@ -52,7 +52,7 @@ class ResourceKind:
     plural: str
 
     def path(self, namespace: str = "", name: str = "") -> str:
-        """The API path of objects, in all namespaces if none is given. Raises ApiError for a name that is itself a path."""
+        """The API path of objects. Omit `namespace` for all, or for a kind without one. Raises ApiError if a name is a path."""
         if any(part in (".", "..") or set(part) & set("/%?#") for part in (namespace, name)):
             raise ApiError(f"{namespace[:80]!r} and {name[:80]!r} cannot name a {self.name}", HTTPStatus.BAD_REQUEST)
         group = "apis" if "/" in self.api_version else "api"
@@ -173,7 +173,7 @@ class Api:
         self, kind: ResourceKind, name: str, namespace: str, changes: Json, *, status: bool = False, strategic: bool = False
     ) -> Json:
         """Apply a merge patch (RFC 7386), or a strategic one. With `metadata.resourceVersion` in it, the server refuses it with
-        409 if the object has changed. `status`: of that subresource."""
+        409 if the object has changed. `status`: patch that subresource."""
         form = f"application/{'strategic-' if strategic else ''}merge-patch+json"
         return await self._request("PATCH", kind.path(namespace, name) + ("/status" if status else ""), changes, form=form)
 

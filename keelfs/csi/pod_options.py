@@ -20,7 +20,7 @@ class ContainerOptions(BaseModel):
     volume_mounts: _Objects = ()
 
     def added_to(self, container: dict[str, Any]) -> dict[str, Any]:
-        """The container with these variables and mounts appended. Of two equal names, Kubernetes takes the later."""
+        """The container with these variables and mounts appended. Of two variables with one name, the later one counts."""
         return container | {
             "env": [*container["env"], *self.env],
             "volumeMounts": [*container["volumeMounts"], *self.volume_mounts],

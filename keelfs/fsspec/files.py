@@ -58,7 +58,7 @@ class KeelReader(io.BufferedReader):
         self.fs, self.path, self.size = fs, path, size
 
     def read_buffer(self, size: int) -> Any:
-        """Read into a buffer of pyarrow's pool, which it prefers to `read`: each new page of a `bytes` costs a fault."""
+        """Read into pyarrow's pool, which saves the page faults of a new `bytes`. pyarrow prefers this to `read`."""
         import pyarrow
 
         buffer = pyarrow.allocate_buffer(size)

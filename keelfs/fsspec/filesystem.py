@@ -96,7 +96,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
 
     @classmethod
     def _strip_protocol(cls, path: Any) -> Any:
-        """Remove `keel://`, but keep the host, so that a library can put it back and one instance serves all clusters."""
+        """Remove `keel://`. The host stays, so a library can restore the URL, and one instance serves all clusters."""
         if isinstance(path, list):
             return list(map(cls._strip_protocol, path))
         path = re.sub(r"^([^/]+/[^/@]+)@(?=[^/])", r"\1/.snapshots/", stringify_path(path).removeprefix(SCHEME))
@@ -158,7 +158,7 @@ class KeelFileSystem(AsyncFileSystem):  # type: ignore[misc]  # fsspec has no ty
         return found if detail else [one["name"] for one in found]
 
     async def _entries(self, path: str, prefix: str = "") -> list[Info]:
-        """List a directory. A link to a file counts as that file; others have the type `link`, so no search loops."""
+        """List a directory. A link to a file counts as that file; other links have the type `link`, so no search loops."""
         async with self._at(path) as (volume, inner):
             entries = await volume.scandir(inner, prefix=prefix)
             found = [_info_of(f"{path}/{one.name}", one.stat(), one.is_symlink()) for one in entries]
@@ -539,7 +539,7 @@ def _must_stay(target: Any, directory: str) -> bool:
 
 @contextlib.contextmanager
 def _local_file(target: Any) -> Iterator[IO[bytes]]:
-    """Open a download's target. A new file appears whole or not at all: `simplecache::` takes any file for complete."""
+    """Open a download's target. A new file appears whole or not at all: `simplecache::` assumes that any file is complete."""
     if isfilelike(target):
         yield target
         return

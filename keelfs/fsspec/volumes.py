@@ -54,7 +54,7 @@ class Volumes:
             raise with_urls(error, top) from None
 
     async def top(self, path: str, *, changes: bool = False) -> Top:
-        """The Top that covers a path; for `changes`, a writable one if any. Raises OSError, or ValueError without a volume."""
+        """The Top that covers a path; for `changes`, a writable one if any. Raises OSError; ValueError if it has no volume."""
         top = self._known(path)
         return top if top is not None and (top.read_write or not changes) else await self._find(path)
 

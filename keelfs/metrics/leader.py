@@ -70,7 +70,7 @@ async def _leader(server: Server) -> _Leader | None:
 
 
 def _recalls(it: _Leader) -> int | None:
-    """The recalls of all leaderships so far. None once this one has ended, when its own join the earlier ones."""
+    """The recalls of all leaderships so far. None once this one has ended, because its recalls then count as earlier ones."""
     return it.resources.totals.earlier_recalls + it.state.leases.recalled if not it.state.has_ended else None
 
 

@@ -276,5 +276,5 @@ def _when(action: _Json) -> str:
 
 
 def _several(value: Any) -> list[Any]:
-    """A policy's value as a list. A single value may stand in the place of one."""
+    """A policy's value as a list. A policy may have a single value in place of a list."""
     return value if isinstance(value, list) else [] if value is None else [value]

@@ -92,7 +92,7 @@ def browser_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) 
 
 
 def client_context(files: TlsFiles, *, clock: Callable[[], float] = time.time) -> ssl.SSLContext:
-    """The TLS context for the side that connects. It checks the certificate, not the host name. Raises CertificateError."""
+    """The TLS context for connecting. It checks the peer's certificate, but not the host name. Raises CertificateError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     return _prepare(context, files, clock)

@@ -109,7 +109,7 @@ class Import:
             await start(partial(self._attempt, found, await self._directory(top, above), last))
 
     async def _directory(self, ino: int, names: Sequence[bytes]) -> int:
-        """The directory at these names, created if missing; in a dry run 0 instead."""
+        """The inode of the directory at these names, which is created if it is missing. A dry run returns 0 in that case."""
         for depth, name in enumerate(names):
             if depth == len(self._above) or self._above[depth][0] != name:
                 del self._above[depth:]

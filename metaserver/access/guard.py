@@ -128,7 +128,7 @@ class Guard:
         return Forbidden(errno.EROFS if self.grant.mode is Mode.READ_ONLY else errno.EPERM, f"the grant is {self.grant.mode}")
 
     def _hidden(self, inode: Inode) -> FsError:
-        """The error for a hidden inode. A removed one counts as no refusal, because honest mounts ask for those too."""
+        """The error for a hidden inode. It counts as a refusal unless the inode was removed: honest mounts ask for those."""
         error = gone(inode.ino)
         is_removed = not self.txn.is_read_only(inode.ino) and reads.is_removed(self.txn, inode)
         return error if is_removed else Forbidden(error.errno, error.detail)
@@ -332,7 +332,7 @@ def _repack(guard: Guard, m: pb.Repack) -> None:
 
 
 def _rewrite(guard: Guard, ino: int) -> None:
-    """Allow only an owner to compact a file: the server cannot tell whether the bytes stay, and clears no set-id bits."""
+    """Allow only an owner to compact a file: the server cannot check that the bytes are kept, and clears no set-id bits."""
     inode = guard.require(ino)
     if inode is not None and guard.excludes_root:
         require_free(inode)

@@ -121,7 +121,7 @@ class Policy:
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
 
     def _require_issuer(self, caller: RemoteCaller) -> None:
-        """Raise Denied unless the issuer is an administrator at this address. Otherwise a stolen key would work anywhere."""
+        """Raise Denied unless the issuer is an administrator at this address, or a stolen key's tokens would work anywhere."""
         if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
             raise Denied(
                 f"{caller.issuer} has issued this token for {caller.name}, but is not an administrator at the address "

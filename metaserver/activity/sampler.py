@@ -13,8 +13,8 @@ _STEP: Final = 12
 
 
 class Sampler:
-    """Samples events: about RUN in a steady period, and 175 of a sudden 100,000. Call `restart` every PERIOD_S. `draw` returns
-    random numbers from 0 to 1. With fixed gaps, a program that alternates two operations would show only one."""
+    """Samples events. A steady stream gives about RUN samples in a period, and a sudden 100,000 give 175. Call `restart` every
+    PERIOD_S. `draw` returns random numbers from 0 to 1: fixed gaps would show only one of two alternating operations."""
 
     def __init__(self, draw: Callable[[], float]) -> None:
         self._draw = draw

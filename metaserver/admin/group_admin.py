@@ -57,7 +57,7 @@ class GroupAdmin(ClusterAdmin):
         return next(one for one in original.described(self._resources, self._original()) if one.number == op.number)
 
     def _group_wanted(self, request: admin_pb2.RaftGroup) -> ops.SetGroup:
-        """Check a request, and build its operation. A new group's founder is this node if it belongs, else its first node."""
+        """Check a request, and build its operation. A new group's founder is this node, if a member, or else its first node."""
         members, known = {one.name: one for one in self._resources.members()}, catalog.groups(self._txn)
         number, nodes = request.number or max(len(known), FIRST) + 1, tuple(dict.fromkeys(request.nodes))
         ports = [addresses.shifted(at, FIRST, number) for one in members.values() for at in (one.client, one.admin, one.peer)]

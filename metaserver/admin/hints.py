@@ -72,7 +72,7 @@ def _silence_s(it: Seen) -> float:
 
 
 def _store_wait_s(it: Seen) -> float:
-    """The time that a mount's programs wait for the store. Slow background uploads do not count while none waits."""
+    """How long a mount's programs wait for the store. Slow background uploads do not count while no program waits."""
     recent, longest_s = it.recent, it.moment.longest_store_wait_ms / 1000
     usual_s = mean_s(recent.store, recent.store_s) if recent.per_s(recent.operations_s) >= _WAITING else 0.0
     return max(usual_s, longest_s if longest_s >= 2.0 else 0.0)

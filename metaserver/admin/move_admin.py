@@ -74,7 +74,7 @@ class MoveAdmin(GroupAdmin):
             require_success(result)
 
     async def _remove_copy(self, leader_state: LeaderState, volume: Volume, group: int) -> None:
-        """Remove a group's outdated copy. A group never does so by itself: clients may have written to that copy."""
+        """Remove a group's outdated copy. A group never does that by itself, because clients may have written to the copy."""
         step = ops.LeaveVolume(volume.id, Leave.OUTDATED, self._resources.config.group, created_ns=volume.created_ns)
         try:
             if quarantine.find(self._txn, volume.id) is not None:

@@ -105,7 +105,7 @@ def _decoded(encoded: bytes, kinds: tuple[str, ...]) -> tuple[pb.Request, str]:
 
 
 def _guard(shown: WithSnapshots, scope: GrantScope | None) -> Guard | None:
-    """The guard of a tenant's call, else None. Even a plain grant gets one here: no session keeps it in its volume."""
+    """A tenant's guard; None for an administrator. Even a plain grant gets one here: no session keeps it in its volume."""
     if scope is None:
         return None
     grant = replace(scope.grant, snapshots=scope.grant.snapshots or scope.grant.is_plain)

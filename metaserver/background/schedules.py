@@ -160,7 +160,7 @@ class Schedules:
             await self._call(ops.ScheduleSnapshots(volume, ino, 0, 0, 0, ops.ROOT))
 
     async def _is_reachable(self, volume: Volume, ino: int) -> bool:
-        """Whether the directory is neither removed nor in the trash. If it is, new snapshots would replace needed ones."""
+        """Whether the directory is neither removed nor in the trash. Otherwise new snapshots would replace needed ones."""
         async for _ in paced(ancestors.LEVELS):
             inode = footprint.find(self._txn, ino)
             if inode is None or not inode.nlink or inode.flags & TRASH:

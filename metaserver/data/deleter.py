@@ -41,7 +41,7 @@ class Deleter:
     objects: Callable[[int], VolumeObjects]
 
     async def run(self) -> None:
-        """Delete the queued slices of presigned volumes. Each has its own task, so that none waits for another's store."""
+        """Delete the queued slices of presigned volumes. Each volume has its own task, so none waits for another's store."""
         working: dict[int, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while True:

@@ -188,7 +188,7 @@ class ObjectRequests:
         return pb.Response(data=b"" if guard is None else guard.proof(change))
 
     def _is_unused(self, stream: Stream, number: int) -> bool:
-        """Whether a slice is the session's and unused. A used one is no error: a mount may read before a commit's answer."""
+        """Whether a slice is the session's and unused. A used one is no error: a read may overtake the commit's answer."""
         try:
             slice_allocations.prepare(self._txn, stream.session, [SliceUse(number)])
         except FsError:

@@ -62,7 +62,7 @@ class Catalog(abc.ABC):
 
     @abc.abstractmethod
     async def run(self) -> None:
-        """Run the leader's background work on the catalog. A mirror does not, because its source keeps the catalog."""
+        """Run the leader's background work on the catalog. A mirror does not call this: its source keeps the catalog."""
 
     @abc.abstractmethod
     async def _request(self, op: SetPlace) -> None:

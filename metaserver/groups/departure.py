@@ -268,7 +268,7 @@ class Departure:
             _log.info("a volume has moved", volume=self._volume_record.name, group=move.group, keys=self.sent)
 
     async def _clean_up(self, move: Move) -> None:
-        """Remove the moved volume, its name last: until then it refers clients to the target, as the catalog may not yet."""
+        """Remove the moved volume. Its name goes last: it refers clients to the target, which the catalog may not do yet."""
         if not self._left_ns:
             left_ns = self._source.steady_ns()
             await self._remove_keys(move)

@@ -58,7 +58,7 @@ class Leasing:
 
     @contextlib.asynccontextmanager
     async def suspended(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:
-        """Recall the leases in these volumes and grant none meanwhile, for an operation that changes what mounts may do."""
+        """Recall the leases in these volumes, and grant none in this context. `tops`: recall only for these trees."""
         for volume in numbers:
             self._leases.bar(volume, 1)
         try:

@@ -76,8 +76,8 @@ class _Change(NamedTuple):
 
 
 class Admission:
-    """Decides when one leadership may execute a request. `unlimited`: the volumes that certainly have no limits;
-    `owners_unlimited`: none for users and groups."""
+    """Decides when a request may be executed, during one leadership. `unlimited`: the volumes that certainly have no limits;
+    `owners_unlimited`: those that have none for users and groups."""
 
     def __init__(self, txn: ReadTxn, table: LeaseTable, unlimited: Container[int], owners_unlimited: Container[int]) -> None:
         self._txn = txn

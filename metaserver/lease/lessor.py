@@ -203,7 +203,7 @@ class Lessor:
         }
 
     def _on_quota(self, item: Item, _: Result) -> None:
-        """Recall the leases after an owner's quota changes. The admin call did so before, but may have given up early."""
+        """Recall the leases after an owner's quota changes. If the admin call's caller gave up early, there may be new ones."""
         assert isinstance(item.op, ops.SetQuota)
         if item.op.kind != ops.QUOTA_DIRECTORY:
             self.table.wait(self.table.everything(item.op.volume))

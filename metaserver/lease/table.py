@@ -72,7 +72,7 @@ class SlowRecall(NamedTuple):
 
 @dataclass(slots=True)
 class _Recall:
-    """An unanswered recall. `waiting` is called with the answer. `later` needs another report: this may lack new changes."""
+    """An unanswered recall. `waiting` gets the answer. `later` needs another report, as this one may lack new changes."""
 
     since_s: float
     waiting: list[Callable[[], None]] = field(default_factory=list)

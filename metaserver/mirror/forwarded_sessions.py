@@ -139,7 +139,7 @@ class ForwardedSessions:
     # --- internals ---
 
     def _follow_renewal(self) -> None:
-        """End the forwarded streams when the certificates are renewed: they must not outlast those they were made with."""
+        """End the forwarded streams after a renewal: they must not outlast the certificates that they were made with."""
         before, self._credentials = self._credentials, self._source.credentials()
         if before != self._credentials:
             for forwarded in tuple(self._forwarded_sessions):

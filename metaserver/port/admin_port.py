@@ -319,7 +319,7 @@ class _Client(_Side):
         self._server.abort()  # closing would wait forever if the other process does not read
 
     def hold_back(self) -> None:
-        """Pause reading, or abort a browser: none sends that much, and a paused connection would not notice its end."""
+        """Pause reading. Abort a browser instead: none sends that much, and a paused connection would not notice its end."""
         if self._is_browser:
             self.abort()
         else:

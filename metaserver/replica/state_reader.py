@@ -42,7 +42,7 @@ def main(state: Path, output: Callable[[LmdbStore], Iterator[bytes]]) -> int:
 
 
 def _exit_before_disk_fills(store: LmdbStore, began_bytes: int) -> None:
-    """Exit if the file, which grows while this process keeps a transaction, fills the disk. The main thread may block."""
+    """Exit if the file, which grows while a transaction is kept, fills the disk. The main thread may be blocked."""
     index = store.index
     while True:
         size = store.data_path.stat().st_size

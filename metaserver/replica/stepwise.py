@@ -75,7 +75,7 @@ class Application:
         return True
 
     def _pauses(self, spent_s: float, largest_s: float) -> bool:
-        """Decide whether to pause, and buffer the writes if so. That takes time, so one costly operation is no reason."""
+        """Decide whether to pause, and if so buffer the writes. That takes time, so one costly operation is not enough."""
         if self._buffer is not None:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):

@@ -173,7 +173,7 @@ class Attachments:
         self._role.join(stream, accepted.forwarded)
 
     def _require_cluster(self, attach: meta_pb2.Attach) -> None:
-        """Refuse an attach that is meant for another cluster. Check this first: any other verdict would end the session."""
+        """Refuse an attach meant for another cluster. Check this first: a wrong cluster's verdict would end the session."""
         try:
             is_meant = (
                 mirror.owner_of(self._txn, self._volume(attach.volume).id, self._resources.cluster_id()) == attach.cluster

@@ -102,7 +102,7 @@ class Supervision:
         self._tasks.start(self._expire(session))
 
     def on_costly(self, items: Sequence[Item], costs: Mapping[int, float]) -> None:
-        """Charge costly changes, and report those that stalled the nodes. These took effect, so a client may ask again."""
+        """Charge costly changes, and report stalls. Such a change has taken effect, so its client may ask for the result."""
         self._tables.budgets.applied(items, costs)
         for at, seconds in costs.items():
             if seconds >= stalls.APPLIED_S and (session := self._sessions.get(items[at].session)) is not None:

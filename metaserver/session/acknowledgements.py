@@ -116,7 +116,7 @@ class Acknowledgements:
             change.answers.append(answer)
 
     def then(self, session: int, seq: int, go_on: Callable[[float], None]) -> None:
-        """Call `go_on` once a change is acknowledged, with the seconds within which cached opens send their Opens, or 0."""
+        """Call `go_on` once a change is acknowledged. It gets the seconds until all cached opens have sent an Open, or 0."""
         change = self._changes.get((session, seq))
         if change is None:
             go_on(0.0)

@@ -24,7 +24,7 @@ _SESSIONS_STEP: Final = 256
 
 
 class StreamTable:
-    """All streams of one role. `closed`: why none is accepted any more. `addresses`: the nodes' client ones at the start."""
+    """One role's streams. `closed`: why no more are accepted. `addresses`: the nodes' client addresses at the start."""
 
     def __init__(self, txn: ReadTxn, addresses: Sequence[str]) -> None:
         self._txn = txn

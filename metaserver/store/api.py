@@ -27,7 +27,7 @@ class Incoming(Protocol):
         """Add pairs in ascending order, after the earlier ones. Raises StoreFull, StoreError."""
 
     def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]], /) -> None:
-        """Take an LMDB file and apply changes to it, instead of `add`. Raises StoreFull, StoreError, ValueError."""
+        """Take an LMDB file and apply changes to it. This replaces `add`. Raises StoreFull, StoreError, ValueError."""
 
     def get(self, key: bytes, /) -> bytes | None:
         """A value that was received, before `finish`. Raises StoreError."""

@@ -28,7 +28,7 @@ _CRC_BYTES: Final = 4
 
 
 class Spool:
-    """A file of the pairs that checkpoints write. `error` says why it is incomplete."""
+    """A file of the pairs that checkpoints write. If it is incomplete, `error` says why."""
 
     def __init__(self, directory: Path, prefixes: tuple[bytes, ...]) -> None:
         """Create an empty spool file. Raises OSError."""

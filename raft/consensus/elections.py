@@ -40,7 +40,7 @@ class NodeEvents(Protocol):
         """Apply these entries in this order; each comes once per process, with the token if it was proposed on this node."""
 
     def rejected(self, token: object, error: ReplicationError) -> None:
-        """Called when a request has failed: without effect (NotLeader, Refused), or perhaps with it (OutcomeUnknown)."""
+        """Called when a request has failed, without effect (NotLeader, Refused) or with unknown effect (OutcomeUnknown)."""
 
     def read_ready(self, token: object, index: int) -> None:
         """Called when the read of `token` is linearizable on any state that has reached `index`."""

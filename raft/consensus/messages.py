@@ -72,7 +72,7 @@ class Append:
 @dataclass(slots=True)
 class AppendReply:
     """The answer to an Append. `success`: the log equals the leader's up to `match`, durably; otherwise the leader may try
-    there next. `round`: the newest from the leader of `term`. `digest`: the state's at the index `point`, or 0 without one."""
+    `match` next. `round`: the newest from the leader of `term`. `digest`: of the state at index `point`; none if that is 0."""
 
     term: int
     success: bool

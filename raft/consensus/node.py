@@ -312,7 +312,7 @@ class RaftNode(Replication):
         self._guard(self._begin_flush)
 
     def flush_in(self) -> float:
-        """The seconds after a flush until the next one is due even without an input. Infinite if nothing is held back."""
+        """After a flush, the seconds until the next one is due even without an input. Infinite if nothing is held back."""
         if self.role != LEADER or self.stopped is not None:
             return NEVER
         return max(self.batching.due_at(self.raft_log.last_index) - self._clock(), 0.0)

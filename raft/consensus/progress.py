@@ -98,8 +98,8 @@ class Progress:
             self.offered = None
 
     def refused(self, hint: int, again_at: float) -> None:
-        """Probe again from the follower's `hint`, after it has refused a message. If those are the entries it was just sent, it
-        cannot take them now, and they are sent again at `again_at`."""
+        """Probe again with the entries after `hint`, because the follower has refused a message. If those are the entries it
+        was just sent, it cannot take them now, and they are sent again at `again_at`."""
         probed = self.probed
         self.restart(min(hint, self.next - 2))
         if self.next == probed:

@@ -284,7 +284,7 @@ class Replication(Elections):
         self._compare(sender, message)
 
     def _advance_commit(self) -> None:
-        """Commit what a majority has (sections 5.3 and 5.4.2). The leader counts only as a voter, up to its last sync."""
+        """Commit what a majority has (sections 5.3, 5.4.2). The leader counts itself only if it votes, up to its last sync."""
         raft_log, committed = self.raft_log, self.commit_index
         if raft_log.last_index == committed:
             return

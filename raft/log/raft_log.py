@@ -234,7 +234,7 @@ class RaftLog(PySyncObjJournal):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def space_low(self) -> bool:
-        """Whether there is no room for the next segment (Wal.space_low)."""
+        """Whether there is no room for the next segment. If so, refuse operations that do not free space."""
         return self._wal.space_low
 
     def reserve(self) -> None:

@@ -133,7 +133,7 @@ class Wal:
 
     @property
     def space_low(self) -> bool:
-        """Whether there is no room for the next segment. Then refuse operations that do not free space."""
+        """Whether there is no room for the next segment. If so, refuse operations that do not free space."""
         return self._pool.short
 
     def reserve(self) -> None:

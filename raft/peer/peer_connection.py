@@ -79,7 +79,7 @@ class ConnectionOwner(Protocol):
         """A number larger than all before."""
 
     def opened(self, connection: PeerConnection) -> None:
-        """Called when messages may be sent now."""
+        """Called when the connection is ready for messages."""
 
     def message(self, connection: PeerConnection, message: Message) -> None: ...
 

@@ -61,7 +61,7 @@ class Rehearsed:
 
 
 def rehearse(archive: Archive, group: int, live: AdminClient | None, progress: Progress) -> Rehearsed:
-    """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError without a result."""
+    """Rehearse a group's restore. `live`: its client, if it runs. Raises ClientError or ObjectStoreError if it cannot run."""
     found, target = Rehearsed(group), RecoveryTarget(group)
     reach: dict[Base, int] = {}
     if live is not None:

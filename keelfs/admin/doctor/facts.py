@@ -118,7 +118,7 @@ class ServerFacts:
 
 @dataclass(frozen=True, slots=True)
 class Liveness:
-    """Whether a mount answers. `errno`: of statfs(2), or 0; None if it hangs. `connection`: in /sys/fs/fuse/connections."""
+    """Whether a mount answers. `errno`: of statfs(2), or 0; None if it hangs. `connection`: its number in sysfs."""
 
     mountpoint: str
     url: str

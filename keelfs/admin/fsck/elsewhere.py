@@ -18,7 +18,7 @@ from keelfs.objects.tiered_store import holds
 
 
 class Elsewhere:
-    """A volume's second store; `url` is empty without one. `trouble`: why it is unreadable. `found`: objects only there."""
+    """A volume's second store. `url`: empty if none. `trouble`: why it is unreadable. `found` counts objects only it has."""
 
     def __init__(self, url: str, table: SliceTable) -> None:
         self.url = url

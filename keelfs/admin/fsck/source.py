@@ -122,7 +122,7 @@ class LiveCluster:
         return index
 
     def held_now(self, slices: set[int], progress: Progress) -> set[int]:
-        """The slices still in use, by the extents in a new state image of the leader, which is as new as any other node."""
+        """The slices still in use, by the extents in a new image of the leader's state. No other node's state is newer."""
         with self._leader() as client, LiveCluster(client, self._connect).view(progress) as view:
             if {one for one, move in moves.all_moves(view.txn) if move.is_away} & self._volumes:
                 raise ClientError("a volume has moved to another Raft group during the check; repeat the command")

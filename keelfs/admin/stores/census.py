@@ -23,7 +23,7 @@ class Census(NamedTuple):
 
 
 def take(clients: Mapping[int, AdminClient]) -> Census:
-    """List the volumes of all groups, whose clients are given with the first one first. Raises ClientError."""
+    """List the volumes of all groups. `clients` has one for each group, and starts with the first. Raises ClientError."""
     lists = [client.own_list() for client in clients.values()]
     found: dict[str, admin_pb2.Volume] = {}
     astray = {name for one in lists for name in one.unlisted}

@@ -61,8 +61,8 @@ def _require_mirrors(client: AdminClient, name: str, group: int) -> None:
 
 
 def abort(client: AdminClient, name: str, *, force: bool) -> int:
-    """Abort a volume's move, and return the group that has it. Raises ClientError if it is too late. `force`: then end the move
-    at the target, without its source."""
+    """Abort a move, and return the group that has the volume. Raises ClientError if it is too late. With `force`, a move that
+    cannot be aborted ends at the target, without its source."""
     while (status := client.move_volume(name, abort=True, force=force)).phase not in (_AT_REST, _ARRIVED):
         time.sleep(_POLL_S)  # and ask again, because a new leader does not know of the request
     if status.phase == _ARRIVED:

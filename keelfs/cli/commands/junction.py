@@ -95,7 +95,7 @@ def below(client: AdminClient, volume: str, path: bytes, *, cross: bool) -> list
 
 
 def require_no_junction(client: AdminClient, volume: str, path: bytes) -> None:
-    """Raise BelowJunction if the path leads through one, so that the command starts again (main.py)."""
+    """Raise BelowJunction if the path leads through a junction, so that the command starts again (main.py)."""
     if path:
         below(client, volume, path, cross=False)
 

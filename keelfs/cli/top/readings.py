@@ -89,7 +89,7 @@ def describe(reading: Reading) -> dict[str, Any]:
 
 
 def _fields(message: Message) -> dict[str, Any]:
-    """Convert a message for JSON. Numbers stay numbers, unlike in protobuf's own. An absent optional number is None."""
+    """Convert a message for JSON. Unlike in protobuf's own JSON, numbers stay numbers. An absent optional number is None."""
     found: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         if field.name == "counts":  # only for adding rates up

@@ -52,7 +52,7 @@ class DataSettings:
 
     @property
     def packed_above_bytes(self) -> int:
-        """The size above which files of a burst (lease/batcher.py) go to packs. An inline size above its default wins."""
+        """The size above which files of a burst (lease/batcher.py) go to packs. It is the inline size, if that was raised."""
         return self.inline_bytes if self.inline_bytes > 4096 else min(self.inline_bytes, 1024)
 
     @property

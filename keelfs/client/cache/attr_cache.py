@@ -39,7 +39,7 @@ class AttrCache:
         self.tick = 0  # save this when sending a request, and pass it to `put`
 
     def pin(self, ino: int) -> None:
-        """Pin the attributes of a file that a program reads. Not in snapshots, whose inode numbers are used again."""
+        """Pin the attributes of a file that a program reads. Snapshots are left out: their inode numbers are used again."""
         if ino not in self.pinned and len(self.pinned) < PINNED_MAX and is_live(ino) and (attr := self.get(ino)) is not None:
             self.pinned[ino] = attr.raw
 

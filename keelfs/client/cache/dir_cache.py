@@ -60,7 +60,7 @@ class DirCache:
         return found
 
     def made(self, ino: int) -> None:
-        """Cache a directory that this mount has just created as empty."""
+        """Record that a directory is empty, because this mount has just created it."""
         self.at(ino).made()
 
     def drop(self, ino: int) -> None:

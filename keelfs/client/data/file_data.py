@@ -293,7 +293,7 @@ class StoredFile:
         return self._writer.discard()
 
     def close(self) -> Awaitable[None] | None:
-        """Close the file. One that was only read leaves no reference cycle: cycles are collected rarely, and cost 3 kB."""
+        """Close the file. If it was only read, leave no reference cycle: a mount collects them rarely, and each keeps 3 kB."""
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()

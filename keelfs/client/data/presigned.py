@@ -112,7 +112,7 @@ class PresignedStore:
         raise failure or ObjectMissing(key)
 
     def _refused(self, urls: Urls, error: ObjectDenied) -> ObjectStoreError:
-        """Mark URLs as refused, and return an error that leads to a retry: they may have expired, or the keys changed."""
+        """Mark URLs as refused, and return an error that causes a retry: they may have expired, or the keys may be new."""
         urls.is_refused = True
         why = f"{error}; check the keys and the clock of the metadata server"
         return ObjectStoreError(why, transient=True) if isinstance(error, KeysRefused) else UrlNeeded(why)

@@ -132,7 +132,7 @@ class Transfers:
         return max(self._memory.limit_bytes - taken, 0) * 2 // 3
 
     async def _stored(self, ref: BlockRef, encoded: Encoded) -> None:
-        """Offer an uploaded block to the caches. Full blocks skip the disk cache: most are checkpoints, not read here."""
+        """Offer an uploaded block to the caches. Full blocks skip the disk cache: their writer rarely reads them."""
         if self._disk is not None and ref.size < self._block_bytes and (self._group is None or not self._group.settings.weight):
             self._disk.written(ref, encoded.data)
         if self._group is not None:

@@ -104,8 +104,8 @@ class Uploader:
     async def _upload(
         self, key: str, ref: BlockRef, payload: Buffer, backing: memoryview | None, given_up: Callable[[], bool]
     ) -> Encoded:
-        """Encode and upload a block. All attempts share one encoding, because an earlier one may still arrive. It may be a
-        second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
+        """Encode and upload a block. All attempts send the same bytes, because an earlier one may still arrive. The encoded
+        object may be a second copy of the data, so only a few exist at a time. StoreRequests treats that wait as a queue."""
         encoded: Encoded | None = None
 
         async def attempt() -> Encoded:

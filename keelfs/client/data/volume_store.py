@@ -93,7 +93,7 @@ class VolumeStore:
         return self._followed(key, self._timed("get", lambda: self._get(key, offset, length)), offset, length)
 
     def _get(self, key: str, offset: int, length: int | None) -> Buffer:
-        """Get an object, or else try the former store: a mount that missed a move needs it to set its files aside."""
+        """Get an object, from the former store if it is missing: a mount that missed a move needs that to set files aside."""
         try:
             return self._store().get(key, offset, length)
         except ObjectMissing:

@@ -114,7 +114,7 @@ class Listings:
         return Opened(fh, self._may_keep(ino, listing), cache_listing=True)
 
     def _may_keep(self, ino: int, listing: KernelListing) -> bool:
-        """Whether the kernel may keep its listing. The version shows own changes; a due access time needs a READDIR."""
+        """Whether the kernel may keep its listing. The version shows this mount's changes; a due atime needs a READDIR."""
         attr, directory = self._attrs.get(ino), self._dirs.get(ino)
         if attr is None or directory is None or not directory.exact or (self._times.counted and self._times.due(attr)):
             return False
@@ -152,7 +152,7 @@ class Listings:
         return self._read_on(handle, cookie, plus)
 
     async def _drop_and_read(self, handle: DirHandle, cookie: int, plus: bool) -> Sequence[DirItem]:
-        """Drop the kernel's copy of a listing, and read on. It uses a copy only after the last answer, so this is in time."""
+        """Drop the kernel's copy of a listing, and read on. This is early enough: the kernel uses only a complete listing."""
         kernel, handle.tick = self._cache.kernel, self._attrs.tick
         assert kernel is not None
         kernel.invalidate_inode(handle.ino, data=True)

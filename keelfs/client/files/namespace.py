@@ -252,7 +252,7 @@ class Namespace:
                 self._dirs.doubt(parent, name)  # now names a new inode, which the answer does not include
 
     async def _store_named(self, parent: int, name: bytes, caller: Caller) -> None:
-        """Flush the file with this name. A program may rename a file before closing it, and the data must come first."""
+        """Flush the file with this name. A program may rename a file before closing it; the data must precede the new name."""
         found: DirItem | Attr | None = self._dirs.at(parent).names.get(name)
         if found is None and any(file.dirty for file in self._files.values()):
             found = await self._ask(parent, name, caller)

@@ -106,6 +106,6 @@ class LateHolds:
             self.files[file] = self.on_due(file)
 
     def reported(self) -> Awaitable[object]:
-        """Report the holds, and wait until the service has all of them. There must be some."""
+        """Report the holds, of which there must be some. The result completes when the service has all of them."""
         self.report()
         return asyncio.wait([task for task in self.files.values() if task is not None])

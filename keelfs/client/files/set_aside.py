@@ -239,7 +239,8 @@ class SetAsideFiles:
         _log.error("a file is lost: neither the volume nor this machine takes it", path=path, why=draft.why, here=problem)
 
     async def _may_go_beside(self, draft: Draft) -> bool:
-        """Whether the copy may go beside the file: not if that was given away, or moved and the copy has bytes from there."""
+        """Whether the copy may go beside the file. False if another mount has given the file away, or has moved it and the copy
+        has bytes from the new place."""
         known = draft.attr.fields
         try:
             now = Attr((await self.ask(getattr=pb.GetAttr(ino=known.ino))).attr).fields

@@ -266,7 +266,7 @@ class MemberChannel:
         raise MemberSilent(f"it has not answered for {waited_s:.2g} s")
 
     def _until_readable(self, wait_s: float) -> asyncio.Future[bool]:
-        """Wait for data; False on timeout. The watch and the timer stay, because new ones would cost more than the read."""
+        """A future that is True on data, False on timeout. The watch and the timer stay: new ones cost more than the read."""
         now_s = self._require_time()
         if not self._is_watched:
             self._is_watched = True

@@ -213,7 +213,7 @@ class OwnedBlocks:
         return await self._checked(ref, transfer.data if transfer.is_complete else None)
 
     async def _from_store(self, ref: BlockRef, place: FilePosition | None) -> Buffer | None:
-        """Get a block from the own disk cache or the store. After damage or a refused URL, try once more."""
+        """Get a block from this mount's disk cache or from the store. After damage or a refused URL, try once more."""
         key, urls = self._objects.key(*ref), self._urls
         if held := await self._cache.run(key, lambda disk: self._hashed(key, disk.read(key))):
             return held  # this mount has fetched it for itself

@@ -119,7 +119,7 @@ class Peers:
         self.avoided[member.key] = self._tasks.start(self._await_return(member, pause_s))
 
     def connect_ahead(self) -> None:
-        """Keep connecting to each new owner of a small group. A handshake would triple the time of the first read."""
+        """From now on, connect to each new owner of a small group. A handshake would triple the time of the first read."""
         self._tasks.start(self._connect_to_new())
 
     async def _connect_to_new(self) -> None:
@@ -191,7 +191,7 @@ class Peers:
                 return answer
 
     def _due_s(self, member: CacheMember, request: BlockRequest, since_s: float) -> float:
-        """A request's deadline. Those to an avoided member get no more time: each would cost the program another timeout."""
+        """A request's deadline. Requests to an avoided member get no more time: each would cost the program a timeout."""
         may_wait_longer = request.op in (MemberOp.FETCH, MemberOp.DIRECT, MemberOp.RELAY) and member.key not in self.avoided
         may_wait_longer = may_wait_longer and (request.op != MemberOp.RELAY or member.key not in self.shunned)
         return self.peer_timeout.due_s(since_s, request.ref if may_wait_longer else None)

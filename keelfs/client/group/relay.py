@@ -46,7 +46,7 @@ class Transfer:
         return self.data[self.filled : self.filled + length] if is_valid else None
 
     def take(self, data: memoryview) -> bool:
-        """Accept a whole answer that has come in one piece. False if it is too long, or some has come before."""
+        """Accept a whole answer that has come in one piece. False if it is too long, or if a part has arrived already."""
         if self.data or len(data) > self.limit:
             return False
         self.data = data

@@ -34,7 +34,7 @@ class GroupSettings:
     def given(
         cls, name: str, weight: int | None, listen: str, timeout_s: float, cache_bytes: int, *, is_encrypted: bool = True
     ) -> Self | None:
-        """Validate the command line's settings; None without a name. Default weight: the cache's GiB. Raises ClientError."""
+        """Validate the options; None without a name. The default weight is the cache's size in GiB. Raises ClientError."""
         if not name:
             if weight is not None or listen:
                 raise ClientError("--group-weight and --group-listen need --cache-group", exit_code=ExitCode.USAGE)

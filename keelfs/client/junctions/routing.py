@@ -468,7 +468,7 @@ class _Routed:
 
 
 def _kept(arguments: Sequence[Any]) -> list[Any]:
-    """Copy the buffers among the arguments of a call that has to wait: a write's data is valid only until then."""
+    """Copy the buffers among the arguments of a call that has to wait: a write's data is valid only until the call returns."""
     return [memoryview(bytes(one)) if isinstance(one, memoryview) else one for one in arguments]
 
 

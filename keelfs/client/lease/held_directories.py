@@ -135,7 +135,7 @@ class HeldDirectories:
             touched.update(named)
 
     def _take(self, lease: pb.Lease, touched: set[int]) -> None:
-        """Load a granted lease, or give it back. `touched`: inodes that this mount may have changed since it was collected."""
+        """Load a granted lease, or give it back. `touched`: inodes that this mount may have changed since it asked for it."""
         if self._stream is None:
             return
         touched = touched.union(*self._remote.values())

@@ -221,7 +221,7 @@ class Journal:
         answer.add_done_callback(partial(self._answered, request, changes))
 
     def _ship_together(self, batch: Batch | None, changes: list[_Queued]) -> None:
-        """Send changes as one request if possible. A new grant may allow no batches, and spills may be too large for one."""
+        """Send changes as one request if possible. A new grant may allow no batches, and spilled data may be too much."""
         request = batch.request() if batch is not None and self._link.attachment.terms.read_write else None
         if request is None:
             for change in changes:
@@ -303,7 +303,7 @@ class Journal:
         self._replay_if_due()
 
     def cancelled(self, answer: _Answer) -> bool:
-        """Queue a change for replay that was refused because of an earlier one. Returns whether its caller must wait."""
+        """Queue a change for replay, after an earlier one has caused its refusal. Returns whether its caller must wait."""
         change = self._following.pop(answer, None)
         if change is not None:
             self._fail(change)

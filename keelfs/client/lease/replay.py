@@ -61,7 +61,7 @@ class _Copy(NamedTuple):
 
 
 class JournalReplay:
-    """Replays a failed journal. `send` applies a change, or raises FsError. `affected`: inodes with changes not in place."""
+    """Replays a failed journal. `send` applies a change, or raises FsError. `affected`: inodes that lack some change."""
 
     def __init__(self, aside_files: SetAsideFiles, send: Callable[[pb.Request], Awaitable[None]]) -> None:
         self.affected: set[int] = set()
@@ -126,7 +126,7 @@ class JournalReplay:
         return None
 
     async def _hits_unmoved(self, request: pb.Request) -> bool:
-        """Whether a change would remove a file that a refused rename left in place. The service checks only others' changes."""
+        """Whether a change would remove a file that a refused rename left in place. The service cannot detect that."""
         kind = request.WhichOneof("op") or ""
         names = footprint.names(kind, getattr(request, kind)) if kind in footprint.REMOVING else ()
         for name, meant in zip_longest(names, request.found[: len(names)]):

@@ -207,7 +207,7 @@ class Dialer:
         return None
 
     async def stand_by(self) -> None:
-        """Keep a standby connection to the best node besides the one in use, in a crowd."""
+        """In a crowd, keep a standby connection to the best node besides the one in use."""
         attach, placement = self._attach_message(), self.placement
         nodes = [node for node in placement.ranked() if node != self._current] if placement.is_crowd and attach.session else []
         await self.standby.connect(nodes, pb.Standby(session=attach.session, secret=attach.secret), self._attach_s)

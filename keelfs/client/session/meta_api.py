@@ -46,8 +46,8 @@ class MetaApi(Protocol):
         changes under a lease were lost. `ino`: the inode that is being synced."""
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """Wait until all other mounts show the answered changes of this file's contents. None: they do. Do not wait while
-        holding the file's lock or a page in the kernel: the other mount may be waiting for this one to drop its pages."""
+        """An awaitable that completes when all other mounts show the answered changes of this file's contents; None if they do.
+        Do not await it while holding the file's lock or a kernel page: the other mount may wait for this one to drop pages."""
 
     def check_lease(self) -> Awaitable[None] | None:
         """Emit `reset` now if the lease on the caches has lapsed. If it only rests, the caller must await the result before it
@@ -57,7 +57,7 @@ class MetaApi(Protocol):
         """Like `settled`, but leaves it to fsync to report lost changes."""
 
     def closing(self, ino: int) -> asyncio.Future[None] | None:
-        """What the close of a committed file waits for, so that a crash would leave a new file whole or absent."""
+        """A future that completes when a crash would leave a new file whole or absent. A close awaits it after the commit."""
 
     def is_leased(self, ino: int) -> bool:
         """Whether an exclusive lease of this mount covers the inode. Then `hold` is enough to keep it open."""

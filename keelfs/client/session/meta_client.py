@@ -58,7 +58,7 @@ class LeaseRouter(Protocol):
 
     @property
     def version(self) -> int:
-        """An upper bound of the versions of all leased inodes."""
+        """An upper bound on the versions of all leased inodes."""
 
     # as in MetaClient
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...

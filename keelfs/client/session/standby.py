@@ -32,7 +32,7 @@ class Standby:
 
     @property
     def address(self) -> Address | None:
-        """The address of the standby connection, if it is usable. It is not after a renewal of the certificate."""
+        """The standby connection's address; None if it is unusable, as it is once the certificate has been renewed."""
         held = self._held
         return held.address if held is not None and held.stream.stays and held.tls is self._tls() else None
 

@@ -28,7 +28,7 @@ class Visibility:
         asked.add_done_callback(partial(self._answered, ino))
 
     def visible(self, ino: int) -> Awaitable[None] | None:
-        """Wait until all other mounts show the file's answered changes. None: they do (see MetaApi)."""
+        """An awaitable that completes when all other mounts show the file's answered changes; None if they do."""
         asked = self._asked.get(ino)
         return None if asked is None else _all(tuple(asked))
 

@@ -110,7 +110,7 @@ class RequestSample:
 
 
 class RequestMeter:
-    """Samples requests, on the event loop only. `samples`: the recent ones, by their ends. `root`: the mount's top inode."""
+    """Samples requests, on the event loop only. `samples`: the recent ones, sorted by end. `root`: the mount's top inode."""
 
     def __init__(self, fetches: Waits, uploads: Waits, root: int, chance: Callable[[], float] = CHANCE.random) -> None:
         self.totals = MountTotals()

@@ -15,7 +15,7 @@ _STATUS: Final = re.compile(rb"Name:\t(.*)\n(?:.*\n)*?Tgid:\t(\d+)\n")
 
 
 class Process(NamedTuple):
-    """A caller. `pid` is 0 for the kernel, and in a namespace that the mount cannot see. `name` is empty if unknown."""
+    """A caller. `pid` is 0 for the kernel, and for a process in a namespace hidden from the mount. `name` is "" if unknown."""
 
     pid: int
     name: str
@@ -25,7 +25,7 @@ NOBODY: Final = Process(0, "")
 
 
 def read_process(thread: int) -> Process | None:
-    """The thread's process; None if it is gone. Reads only `status`: other files take locks that the thread may hold."""
+    """A thread's process; None if the thread is gone. Reads only `status`: other files take locks that the thread may hold."""
     try:
         fd = os.open(f"/proc/{thread}/status", os.O_RDONLY)
         try:

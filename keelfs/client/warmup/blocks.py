@@ -44,7 +44,7 @@ class Blocks:
         return self._blocks(await self._map(ino, chunk), ino, chunk, pos, length)
 
     async def in_bulk(self, ino: int, offset: int, length: int) -> list[WarmupBlock]:
-        """The blocks of a range, like `of`. On a mount of a snapshot, listings bring small files' maps, maybe outdated."""
+        """The blocks of a range, like `of`. In a snapshot, a small file's map may come from a listing, and be outdated."""
         files = self._files
         if files is not None and not offset and files.cache.meta.attachment.snapshot:
             tick = files.cache.attrs.tick

@@ -131,7 +131,7 @@ class GroupLoader(Loader):
         return False
 
     async def _load(self, block: WarmupBlock, *, is_requested: bool) -> bool:
-        """Have the owner load a block. Tell it of a request even if it has the block, or the warm-up could evict that."""
+        """Have the owner load a block. It hears of a request even if it has the block, or the warm-up could evict it."""
         if (was_held := await self.holds(block)) and not is_requested:
             return False
         try:

@@ -103,7 +103,7 @@ def shrink_to(txn: ReadTxn, inode: Inode, size: int) -> int:
 
 
 def many_beyond_end(txn: ReadTxn, inode: Inode) -> list[ChunkRun]:
-    """As many runs beyond the end of a file as one operation may remove; empty if it can remove them all."""
+    """If a file has more runs beyond its end than one operation may remove, the first ones that it may. Otherwise empty."""
     taken: list[ChunkRun] = []
     total = 0
     for one in chunk_runs(txn, inode, max(inode.size - 1, 0) // CHUNK_BYTES + 1, LAST_CHUNK):

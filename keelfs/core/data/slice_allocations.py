@@ -61,7 +61,7 @@ def prepare(txn: ReadTxn, session: int, uses: Iterable[SliceUse]) -> dict[bytes,
 
 
 def require_in_store(settings: StateSettings, number: int) -> None:
-    """Raise EIO for a new slice whose objects may be only in the volume's former store. A move copies only committed ones."""
+    """Raise EIO for a new slice whose objects may be only in a former store: a move copies only committed slices."""
     if number < settings.slices_min:
         raise FsError(errno.EIO, f"slice {number} was begun before the volume moved to another store; write the data again")
 

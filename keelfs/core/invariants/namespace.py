@@ -82,7 +82,7 @@ def _entries(state: State, names: _Names, directories: range) -> Iterator[Violat
 
 
 def _listings(state: State) -> Iterator[Violation]:
-    """Report listing keys without an entry. Each entry's own was found already, so equal counts mean that there are none."""
+    """Report listing keys without an entry. Every entry was found in the listing, so equal counts mean that there are none."""
     if state.count[keys.LISTING] == state.count[keys.DENTRY]:
         return
     for key, value in state.pairs(keys.LISTING):

@@ -17,7 +17,7 @@ from keelfs.core.space.budgets import Budget, Stage
 
 
 class Differences(NamedTuple):
-    """What a recount found. `values`: what wrong keys must hold, or None. `flagged`: TRASHED inodes without a sound record."""
+    """A recount's result. `values`: what wrong keys must hold (None: nothing). `flagged`: TRASHED, but no sound record."""
 
     values: dict[bytes, bytes | None]
     flagged: set[int]

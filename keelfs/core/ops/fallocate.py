@@ -30,7 +30,7 @@ INSERT_RANGE: Final = 32
 
 
 class _Form(NamedTuple):
-    """One mode of fallocate. `plan` takes (txn, inode, offset, length); `size` (size, offset, length), and may refuse."""
+    """A mode of fallocate. `plan` takes (txn, inode, offset, length). `size` maps (size, offset, length) to the new size."""
 
     plan: Callable[[ReadTxn, Inode, int, int], list[ChunkChange]]
     size: Callable[[int, int, int], int]

@@ -27,7 +27,7 @@ TEXT_MAX: Final = 1024
 
 def open_session(txn: WriteTxn, ctx: Context, op: OpenSession) -> Result:
     """Open or wake a session. Result: first (its number), inode (its root). ENOENT for a volume that is missing, being
-    destroyed or being loaded, and for a root outside it. ENOTDIR for a root that is not a directory."""
+    destroyed or being loaded, and for a root outside the volume. ENOTDIR for a root that is not a directory."""
     client = op.client.encode("utf-8", "replace").decode()
     if len(op.secret) > TEXT_MAX or len(client) > TEXT_MAX:
         raise FsError(errno.EINVAL, f"secret and client have at most {TEXT_MAX} characters")

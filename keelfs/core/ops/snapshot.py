@@ -38,7 +38,7 @@ _HOLD: Final = re.compile(r"[\w.:/@-]{1,128}", re.ASCII)
 
 
 def create(txn: WriteTxn, ctx: Context, op: CreateSnapshot) -> Result:
-    """Create a snapshot. ENOTDIR, EPERM, EEXIST; ENOENT if removed; EDQUOT beyond a quota or `_require_capacity`."""
+    """Create a snapshot. ENOTDIR, EPERM, EEXIST; ENOENT for a removed directory; EDQUOT at a quota or at a snapshot limit."""
     inode = load_for(txn, ctx, op.ino)
     if op.scope not in tuple(Scope) or (ctx.session and (op.scope or op.period not in ("", schedule.UNDO))):
         raise FsError(errno.EINVAL, "only the service creates snapshots for schedules, backups and its own tasks")

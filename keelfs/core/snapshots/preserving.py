@@ -229,7 +229,7 @@ class Preserver:
                 self._txn.put(key, digests)
 
     def _with_own_acls(self, inode: Inode) -> Inode:
-        """The inode with its own references to its ACLs. One that the operation has deleted comes back under a new number."""
+        """The inode with its own references to its ACLs. An ACL that the operation deleted comes back under a new number."""
         if not (inode.acl or inode.default_acl):
             return inode
         access, default = [

@@ -47,7 +47,7 @@ class Stage(IntEnum):
 
 
 class Removal(NamedTuple):
-    """A removal record. `turn`: its place in the queues, and `cookie`: of its entry; both only if KEPT. `accounts`: keys."""
+    """A removal record. `turn` (its place in the queues) and `cookie` (its entry's) are set if KEPT. `accounts`: their keys."""
 
     stage: Stage
     volume: int

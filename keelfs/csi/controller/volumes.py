@@ -167,7 +167,7 @@ async def _create(tree: ControllerTree, wanted: VolumeRequest) -> Created:
 
 
 async def _snapshot_to_mount(tree: ControllerTree, wanted: VolumeRequest) -> CatalogEntry | None:
-    """The snapshot that a read-only claim mounts. None for a class with another directory, which may lack a grant."""
+    """The snapshot that a read-only claim mounts. A class with another directory may lack a grant for it, and gets a clone."""
     source = wanted.source
     if not (wanted.read_only and source and source.kind is HandleKind.SNAPSHOT and source.directory == wanted.handle.directory):
         return None

@@ -47,7 +47,7 @@ async def set_up(
     operator: str,
     groups: int = 1,
 ) -> None:
-    """Set up a cluster; without a `volume`, only Secrets and record. `operator`: a client, or "". Raises ClientError."""
+    """Set up a cluster, or without `volume` only its Secrets and record. `operator`: a client, or "". Raises ClientError."""
     kubernetes = api.Api.connect("setup")
     try:
         secrets = await _write_secrets(kubernetes, issuing.WantedSecrets(kubernetes.namespace, replicas, clients, days))

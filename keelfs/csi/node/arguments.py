@@ -27,7 +27,7 @@ def require_path(path: str) -> str:
 
 
 def target_path(host: Host, path: str) -> str:
-    """Check a target path, and resolve it as the mount table does, but for its last name: that would touch the mount."""
+    """Check a target path, and return it as the mount table shows it. Resolving its last name would touch the mount."""
     parent, name = os.path.split(require_path(path))
     real, pods = os.path.join(os.path.realpath(parent), name), os.path.realpath(host.kubelet_dir / "pods")
     if not real.startswith(f"{pods}/"):

@@ -187,7 +187,7 @@ class NodeService(csi_pb2_grpc.NodeServicer):
     def _admit(
         self, request: csi.NodePublishVolumeRequest, path: str, mode: int, target: PublishTarget
     ) -> tuple[NodeMount, Staged]:
-        """The mount and the staged volume to publish. Raises CsiError unless it may be published at `path`."""
+        """The mount and the staged volume to publish. Raises CsiError unless the volume may be published at `path`."""
         mount = self._mounts.of(request.volume_id)
         staged = mount.record.volumes[request.volume_id] if mount else None
         if mount is None or staged is None or not staged.ready or staged.staging_path != request.staging_target_path:

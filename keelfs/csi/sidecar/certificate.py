@@ -38,7 +38,7 @@ class WebhookCertificate:
         self._shown = ""
 
     async def refresh(self, now_s: float) -> None:
-        """Renew, publish and load the certificate as needed. Raises ClientError, also if another replica was first."""
+        """Renew, publish and load the certificate as needed. Raises ClientError, also if it loses a race with a replica."""
         # In this order, so that a write of an outdated bundle meets a conflict.
         configuration = await self._api.get(CONFIGURATION, NAME)
         secret = await self._api.get(SECRET, NAME, self._api.namespace)

@@ -97,7 +97,8 @@ class ClaimMount:
         return True
 
     def _wait_until_stored(self, mount: kernel_mount.KernelMount, listener: socket.socket) -> bool:
-        """Wait until the holder ends, and return whether all data is stored. This container's end would send it SIGTERM."""
+        """Wait until the holder ends, and return whether all data is stored. The file system's container gets SIGTERM when this
+        one ends. The pod's grace period bounds the wait."""
         while self._has_holder():
             _give(listener, mount.fd, _STEP_S)
         status = read_status(self._places.state)

@@ -154,7 +154,7 @@ async def _write(api: Api, need: NeededSecret, now_s: float, ttl_s: int) -> None
 
 
 def _is_bound(claim: Json, volume: Json) -> bool:
-    """Whether the claim is bound to this volume of ours. A claim can name any, so check the trusted reference back."""
+    """Whether the claim is bound to this KeelFS volume. A claim can name any volume, but tenants cannot set `claimRef`."""
     is_ours = volume["spec"].get("csi", {}).get("driver") == DRIVER
     is_bound = claim.get("status", {}).get("phase") == "Bound"
     return bool(is_ours and is_bound and volume["spec"].get("claimRef", {}).get("uid") == claim["metadata"]["uid"])

@@ -98,7 +98,7 @@ class Bucket:
         await self._in_parent(key, put)
 
     async def _in_parent(self, key: bytes, change: Callable[[Attr, bytes], Awaitable[None]]) -> None:
-        """Make a change in a key's directory, and start again if the delete of another key removes that meanwhile."""
+        """Make a change in a key's directory. Start again if deleting another key removes the directory meanwhile."""
         try:
             for _ in range(_ATTEMPTS):
                 with ignoring(*GONE):

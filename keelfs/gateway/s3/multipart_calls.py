@@ -160,7 +160,7 @@ async def list_parts(call: S3Call) -> Reply:
 
 
 async def list_uploads(call: S3Call) -> Reply:
-    """List the uploads. One page holds all of an access key, unless the client asks for fewer."""
+    """List the uploads. One page holds all uploads of an access key, unless the client asks for fewer."""
     await call.bucket()
     query, most = call.request.query, min(call.request.number("max-uploads", PAGE_MAX), PAGE_MAX)
     if query.get("delimiter"):

@@ -252,7 +252,7 @@ def _stamps(files: Sequence[str]) -> list[object]:
 
 
 def _files_of_keys(bucket: BucketUrl) -> list[str]:
-    """The files of keys, by priority. The last ones need no setting, so they reach a process that has other keys."""
+    """The files of keys, by priority. The last ones need no setting, so they also work for a process that is running."""
     named = os.environ.get(KEYS_VARIABLE)
     return [*([named] if named else []), *(f"{os.path.expanduser(one)}/{bucket.bucket}.env" for one in KEYS_FOLDERS)]
 
@@ -269,7 +269,7 @@ def _advice(place: str, files: Sequence[str]) -> str:
 
 
 def _keys_in_file(bucket: BucketUrl, path: str) -> dict[str, str]:
-    """Parse a file of NAME=VALUE lines, also in a shell's syntax. To ignore those would silently select other keys."""
+    """Parse a file of NAME=VALUE lines. Shell syntax is accepted: ignoring such lines would silently select other keys."""
     try:
         with open(path, errors="replace") as file:
             lines = [line.partition("=") for line in file.read(_KEYS_BYTES_MAX).splitlines()]

@@ -196,7 +196,7 @@ def _received(answer: Any, most: int, doing: str) -> Buffer:
 
 
 def _error_text(answer: Any) -> bytes:
-    """Read an error's body, and raise if it is cut off. Without its code, the error would be misjudged."""
+    """Read an error's body, and raise if it is cut off: without its code, a temporary fault would look permanent."""
     text: bytes = answer.read(_ERROR_BYTES_MAX, decode_content=False)
     if answer.length_remaining and len(text) < _ERROR_BYTES_MAX:
         raise http.client.IncompleteRead(b"")

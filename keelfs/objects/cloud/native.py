@@ -87,7 +87,7 @@ class Native:
         return self._attempt("get", call) if _is_kept(key) else None
 
     def put(self, key: str, parts: Sequence[Buffer], settings: Mapping[str, object]) -> str | None:
-        """Upload an object, and return its ETag; obstore fails without one. `settings`: obstore's choice of a checksum."""
+        """Upload an object and return its ETag, which obstore requires. `settings`: obstore's settings for the checksum."""
         bucket, headers = self._connection.bucket, dict(self._connection.bucket.upload_headers)
         # For Azure, obstore signs only the headers that it has made itself.
         storage_class = headers.pop(bucket.cloud.upload_options["storage_class"], None)

@@ -32,7 +32,7 @@ def observe_token_file(probes: Probes, path: Path) -> None:
 
 
 def certificate(chain: Sequence[Certificate], ca: Path) -> facts.CertificateFacts:
-    """The facts about a certificate, which any intermediate ones follow in `chain`. Raises CertificateError."""
+    """The facts about a certificate. `chain` holds it, followed by any intermediate ones. Raises CertificateError."""
     own = chain[0]
     issuers = [one for one in (*load_certificates(ca), *chain[1:]) if issued_by(own, (one,))]
     expires = min(own.not_valid_after_utc, max((one.not_valid_after_utc for one in issuers), default=own.not_valid_after_utc))

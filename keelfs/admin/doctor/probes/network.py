@@ -114,7 +114,7 @@ def _visit(address: str, ca: Path | None, limit_s: float) -> _Visit | facts.Unkn
 
 
 def _send_large(connection: socket.socket, host: str, limit_s: float) -> facts.RouteFacts | facts.Unknown:
-    """Test the route with a large frame, and wait until TCP acknowledges it. Without its last byte, the node ignores it."""
+    """Send a large frame and wait until TCP acknowledges it. The last byte is withheld, so the node never reads the frame."""
     until_s, arrived = time.monotonic() + limit_s, False
     try:
         connection.sendall(MAGIC + framed(bytes(_LARGE_BYTES))[:-1])

@@ -117,7 +117,7 @@ def _address(listen: str, tls: ClientTlsFiles | None, cert: Path | None, key: Pa
 
 
 def _require_role(clients: Clients) -> None:
-    """Check the dashboard's role by asking for the status, which needs the same. If the cluster is down, only warn."""
+    """Check the dashboard's role with a status call, which needs the same roles. If the cluster is down, only warn."""
     clients.find_groups(clients.borrowed)  # so that visitors can log in while the first Raft group is down
     try:
         with contextlib.closing(clients.patient()) as client:

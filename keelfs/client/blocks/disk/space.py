@@ -39,7 +39,7 @@ class Shortage(NamedTuple):
 
 
 def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
-    """The bytes and inodes missing to `free_share`, measured as the kubelet does; either may be unreported. Raises OSError."""
+    """The bytes and inodes that the disk lacks of `free_share`, measured as the kubelet does. Raises OSError."""
     info = os.statvfs(directory)
     size = (math.ceil(free_share * info.f_blocks) - info.f_bavail) * info.f_frsize
     inodes = math.ceil(free_share * info.f_files) - info.f_favail
@@ -47,7 +47,7 @@ def shortage(directory: str | os.PathLike[str], free_share: float) -> Shortage:
 
 
 class CacheSpace:
-    """Evicts from a cache directory. Thread-safe; raises OSError. `is_full`: too little is free, and nothing is evictable."""
+    """Evicts from a cache directory. Thread-safe; raises OSError. `is_full`: space is short, and nothing can be evicted."""
 
     def __init__(
         self, directory: str, free_share: float, usage: CacheUsage, health: DiskHealth, now_ns: Callable[[], int]
