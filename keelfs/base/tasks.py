@@ -118,7 +118,7 @@ async def on_own_stack(work: Coroutine[Any, Any, T]) -> T:
 
 
 async def result_of(found: T | Awaitable[T]) -> T:
-    """For calls that return their result at once if they need not wait."""
+    """Await a result if it is awaitable, for calls that return it at once if they need not wait."""
     return await found if isinstance(found, Awaitable) else found
 
 

@@ -479,7 +479,7 @@ class Clone(Op):
     sent=Sent(Mode.READ_WRITE, (ByNumber("ino", May.SEE),), Leased.UNRELATED, Retry.NEVER, Successor.COMPLETE,
         timed=True))  # fmt: skip
 class CreateSnapshot(Op):
-    """`path`: of the directory from the volume's root, with a leading "/". It is only recorded, and only if it is right."""
+    """Snapshot a directory. `path`: from the volume's root, with a leading "/". It is only recorded, and only if correct."""
 
     ino: Ino
     name: bytes

@@ -77,7 +77,7 @@ class AccessLog:
         return self._not_queued + self._not_written
 
     def add(self, exchange: Exchange) -> None:
-        """Never waits."""
+        """Queue a line for the log, or drop it if too many wait. Never blocks."""
         if self._lines.qsize() < WAITING_LINES_MAX:
             self._lines.put(line_of(exchange, time.time()))
         else:

@@ -75,7 +75,7 @@ async def serving(
 
 @contextlib.asynccontextmanager
 async def serving_in_client(address: str, metrics: Sequence[MetricGroup[Source, Any]], source: Source) -> AsyncIterator[None]:
-    """The same for any other process, which is ready while it serves. Without an address, nothing. Raises ClientError."""
+    """Serve the metrics of a process other than a server, if there is an address. Raises ClientError."""
     try:
         async with serving(address, metrics, source) if address else contextlib.nullcontext():
             yield

@@ -116,7 +116,7 @@ class Policy:
         return grant if caller.limit is None else _limited(grant, caller.limit, caller.address, volume, path)
 
     def _require_issuer(self, caller: RemoteCaller) -> None:
-        """The issuer's source addresses apply too. Otherwise a stolen key would work from anywhere, through a token."""
+        """Raise Denied unless the issuer is an administrator at this address, or a stolen key's tokens would work anywhere."""
         if not any(one.role is Role.ADMIN and one.admits(caller.address) for one in self.grants_of_name(caller.issuer)):
             raise Denied(
                 f"{caller.issuer} has issued this token for {caller.name}, but is not an administrator at the address "
@@ -168,7 +168,7 @@ def covering_grant(grants: Sequence[Grant], volume: str, path: bytes) -> Grant |
 
 
 def _limited(grant: Grant, limit: Grant, address: str, volume: str, path: bytes) -> Grant:
-    """Invariant A4. Raises Denied."""
+    """Narrow a grant to a token's limit (invariant A4). Raises Denied."""
     if not limit.covers(volume, path):
         advice = "mount that directory, or one below it"
         if limit.volume != volume:

@@ -49,8 +49,7 @@ class Leasing:
 
     @contextlib.asynccontextmanager
     async def suspended(self, *numbers: int, tops: Sequence[int] = ()) -> AsyncIterator[None]:
-        """For operations that change what mounts may do in these volumes: no mount holds a directory there meanwhile.
-        `tops`: only the trees at these directories matter."""
+        """Recall the leases in these volumes, and grant none in this context. `tops`: recall only for these trees."""
         for volume in numbers:
             self._leases.bar(volume, 1)
         try:

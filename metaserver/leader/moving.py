@@ -95,7 +95,7 @@ class Moving:
         del self.departures[volume]
 
     async def send(self, group: int, step: ReceiveVolume | RaiseNumbers | LeaveVolume) -> StepAnswer:
-        """Raises Unanswered."""
+        """Send one step of a move to another Raft group, and return its answer. Raises Unanswered."""
         request = admin_pb2.MoveStepRequest(group=group)
         log_format.encode_service_op(request.step, step)
         try:
@@ -109,7 +109,7 @@ class Moving:
         return [keys.number_at(key) for key, value in found if codec.root_of_session(value)[0] == volume]
 
     def _let_go(self, volume: int) -> None:
-        """The streams have ended already (session/stream_table.py)."""
+        """Give up a volume's clones and unload its sessions. Their streams have ended already (session/stream_table.py)."""
         self._serving.background.clones.give_up(volume)
         self._serving.tables.sessions.unload(self._sessions_of(volume))
 

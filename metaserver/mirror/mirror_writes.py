@@ -12,7 +12,7 @@ from keelfs.metaserver.resources import ServerResources
 
 
 class MirrorWrites(Writes):
-    """`why_not`: for a refused operation. The changes of mounts go to the source (forwarded_session.py)."""
+    """A mirror's write queue, which refuses with `why_not`. The changes of mounts go to the source (forwarded_session.py)."""
 
     def __init__(self, resources: ServerResources, why_not: str) -> None:
         super().__init__(resources.replicator, resources.store, resources.time.steady_ns)

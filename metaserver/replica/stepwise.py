@@ -33,7 +33,7 @@ class _Target:
 
 
 class Application:
-    """Call `advance` until it returns True. `costs`: the CPU seconds of the last step's costly operations, by position."""
+    """Applies one entry: call `advance` until True. `costs`: CPU seconds of the last step's costly operations, by position."""
 
     def __init__(self, store: Store, apply: Steps, entry: Entry, *, may_pause: bool) -> None:
         self.entry: Final = entry
@@ -71,7 +71,7 @@ class Application:
         return True
 
     def _pauses(self, spent_s: float, largest_s: float) -> bool:
-        """Moving the writes takes time, so one costly operation is no reason for it."""
+        """Decide whether to pause, and if so buffer the writes. That takes time, so one costly operation is not enough."""
         if self._buffer is not None:
             return spent_s > STEP_S
         if spent_s - largest_s <= STEP_S or len(self.results) >= len(self.entry.items):

@@ -178,7 +178,7 @@ class RaftLog:
         return self._hard_state.state.voted_for
 
     def save_vote(self, term: int, voted_for: str) -> None:
-        """Durable on return. Raises Stopped; ValueError for a lower term or a second vote."""
+        """Save the term and the vote durably. Raises Stopped; ValueError for a lower term or a second vote."""
         now = self._hard_state.state
         if term < now.term or (term == now.term and now.voted_for not in ("", voted_for)):
             raise ValueError(f"term {term} with a vote for {voted_for!r} would take back {now}")
@@ -205,7 +205,7 @@ class RaftLog:
 
     @property
     def dirty(self) -> bool:
-        """There is something to `sync`."""
+        """Whether there is something to `sync`."""
         return self._last > self._wal.durable_index
 
     @property
@@ -228,7 +228,7 @@ class RaftLog:
 
     @property
     def space_low(self) -> bool:
-        """See Wal.space_low: refuse operations that do not free space."""
+        """Whether there is no room for the next segment. If so, refuse operations that do not free space."""
         return self._wal.space_low
 
     def append(self, entries: Sequence[LogEntry]) -> None:
@@ -337,12 +337,12 @@ class RaftLog:
         self._base.save(replace(self._base.value, pending=Installation(index, term, membership)))
 
     def cancel_reset(self) -> None:
-        """The state image was not installed and the old state stays. Raises Refused, Stopped."""
+        """Forget the pending installation of a state image; the old state stays. Raises Refused, Stopped."""
         if self._base.value.pending is not None:
             self._base.save(replace(self._base.value, pending=None))
 
     def reset(self, index: int, term: int, membership: Membership) -> None:
-        """The state image has replaced the state: the log continues after it. Durable on return.
+        """Make the log continue after a state image that has replaced the state. Durable on return.
 
         If the log has the image's last entry, the entries after it stay (Raft, section 7): they may have been acknowledged.
         Raises Refused (call again: until then the log is unchanged, while the state is new) and Stopped.

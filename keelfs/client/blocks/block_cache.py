@@ -38,7 +38,7 @@ _log = get_logger(__name__)
 
 
 class BlockCache:
-    """For the event loop. `identity` and `owner`: see CacheDisk."""
+    """The cache's disks, as the event loop uses them. `identity` and `owner`: see CacheDisk."""
 
     def __init__(self, settings: CacheSettings, identity: str, owner: str = "", clock: Clock | None = None) -> None:
         self._limit_bytes = settings.limit_bytes // len(settings.directories)
@@ -54,7 +54,7 @@ class BlockCache:
 
     @property
     def limit_bytes(self) -> int:
-        """Of the directories. Another process may have raised it."""
+        """The total limit of the cache's directories. Another process may have raised it."""
         return sum(disk.usage.limit for disk in self.disks)
 
     @property
@@ -72,7 +72,7 @@ class BlockCache:
 
     @property
     def disks_full(self) -> int:
-        """Those that keep nothing new, because others have filled them."""
+        """The number of disks that keep nothing new, because others have filled them."""
         return sum(disk.space.is_full for disk in self.disks)
 
     async def start(self) -> None:

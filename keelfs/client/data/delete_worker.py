@@ -68,7 +68,7 @@ class DeleteWorker:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="keelfs-delete")
 
     def wake(self) -> None:
-        """Slices may be waiting. Never blocks."""
+        """Make the worker look for waiting slices now. Never blocks."""
         self._woken.set()
 
     async def run(self) -> None:

@@ -222,7 +222,7 @@ class StoredFile:
         return (small and self._commit_small(small)) or await self._writer.flush()
 
     def _commit_small(self, small: SmallWrites) -> Attr | None:
-        """None: the commit would have to wait, or is refused."""
+        """Commit small writes locally; None if the commit would have to wait, or is refused."""
         log, size = self._log, len(small.data)
         if log is not None:
             log.commits(log.mark, 0)
@@ -268,7 +268,7 @@ class StoredFile:
         return self._writer.discard()
 
     def close(self) -> Awaitable[None] | None:
-        """Leaves no reference cycle in a file that was only read: a mount collects cycles rarely, and each keeps 3 kB."""
+        """Close the file. If it was only read, leave no reference cycle: a mount collects them rarely, and each keeps 3 kB."""
         self._hooks.closed(self)
         if self._reader is not None:
             self._reader.close()

@@ -188,7 +188,7 @@ class Reader:
         return parts
 
     def _in_one_block(self, offset: int, size: int) -> list[Buffer | _Wanted]:
-        """A shortcut for most reads of large files. Empty unless the chunk is one slice, and one block has the range."""
+        """Lay out a read quickly if its chunk is one slice and one block has the range, as is usual; otherwise empty."""
         chunk, pos = divmod(offset, CHUNK_BYTES)
         known = self._stored.get(chunk)
         if known is None or len(known.extents) != 1:

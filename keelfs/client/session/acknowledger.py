@@ -39,7 +39,7 @@ class Acknowledger:
             self._tasks.add(asyncio.ensure_future(waiting)).add_done_callback(partial(self._finished, frame.notice))
 
     def close(self) -> None:
-        """The stream has ended."""
+        """Cancel the pending acknowledgements of a stream that has ended."""
         self._tasks.cancel()
 
     def _finished(self, notice: int, task: asyncio.Future[None]) -> None:
@@ -58,5 +58,5 @@ class Acknowledger:
 
 
 async def _all(waits: list[Awaitable[None]]) -> None:
-    """A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
+    """Wait for all. A bare `gather` does not count as cancelled after `cancel`, so its frame would be acknowledged."""
     await asyncio.gather(*waits)

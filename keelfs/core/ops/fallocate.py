@@ -30,7 +30,7 @@ INSERT_RANGE: Final = 32
 
 
 class _Form(NamedTuple):
-    """`plan` takes (txn, inode, offset, length). `size` takes (size, offset, length) and returns the new size, or refuses."""
+    """A mode of fallocate. `plan` takes (txn, inode, offset, length). `size` maps (size, offset, length) to the new size."""
 
     plan: Callable[[ReadTxn, Inode, int, int], list[ChunkChange]]
     size: Callable[[int, int, int], int]
