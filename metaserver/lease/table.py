@@ -5,6 +5,11 @@ revokes the lease. The leaseholder's remaining changes are late then, and admiss
 
 The table lives in the leader's memory. A new leader treats every earlier session as a leaseholder of its whole volume, and
 recalls everything. The volume's grace period lasts until all have answered, or their lease period is over.
+
+Invariants
+ - A directory has at most one lease (L1). `_held` lists the same leases by session, and has no empty set.
+ - All leases of a session are in one volume, and the headroom counts each exactly once (L3).
+ - Each recall ends once: by its answer, by a revocation, or with its session.
 """
 
 from __future__ import annotations
@@ -238,6 +243,7 @@ class LeaseTable:
         adjust(self._barred, volume, by)
 
     def add(self, ino: int, lease: Lease) -> None:
+        assert ino not in self._leases, "L1"
         self._leases[ino] = lease
         self._held.setdefault(lease.session, set()).add(ino)
         self.headroom.count_lease(lease.session, lease.scope, 1)

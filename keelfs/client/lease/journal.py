@@ -10,6 +10,11 @@ Each change names the unanswered one before it, so the service applies nothing a
 these have come back, replay.py sends them and the queue one by one.
 
 A change is identified by the local version that it made, so an inode's version tells whether the service knows its state.
+
+Invariants
+ - `_order` ascends. It begins with the oldest unanswered change, and has all later ones; `_costs` has the unanswered ones.
+ - Each unanswered change is in one place: with the session, in `_queue`, in `_failed`, or with the replay.
+ - The changes of a batch are next to each other in `_queue`.
 """
 
 from __future__ import annotations
@@ -131,6 +136,7 @@ class Journal:
     def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None) -> None:
         """Add a change that was applied locally. `pack` has its data."""
         request, attr, name = made
+        assert version not in self._costs, "L2"
         batch = self.batcher.add(request, kind, attr, version, not self._is_stopped)
         self.last = version
         self._order.append(version)
@@ -262,6 +268,7 @@ class Journal:
             if (batch is not None and batch is self.batcher.batch) or any(one.pack and not one.pack.ready for one in changes):
                 return
             for _ in changes:
+                assert queue[0].batch is batch
                 queue.popleft()
             if first.answer is None:
                 self._ship_together(batch, changes)

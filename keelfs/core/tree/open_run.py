@@ -88,6 +88,7 @@ class OpenRun:
     def touch(self, place: OpenDirectory, subdirs: int = 0, next_cookie: int = 0) -> Inode:
         """Note a change of a directory's entries, as directory.touched does. Returns the directory after it."""
         inode = place.inode = directory.touched(place.inode, self.ctx, subdirs=subdirs, next_cookie=next_cookie)
+        assert self._open[inode.ino] is place  # otherwise `load` would return the directory without this change
         self._changed[inode.ino] = place
         return inode
 
@@ -164,6 +165,7 @@ class OpenRun:
     def add(self, place: OpenDirectory, template: Template, name: bytes, fields: list[int]) -> Result:
         """Store a new inode under a free name. Result: inode, parent, first (the cookie)."""
         inode, parent = inode_from(fields), place.inode
+        assert (inode.parent, inode.volume) == (parent.ino, parent.volume), "I2, I7"
         self.store(inode)
         directory.put_entry(self.txn, parent.ino, name, inode.ino, inode.mode >> 12, cookie := parent.next_cookie)
         self.charge(template, inode)
