@@ -88,7 +88,7 @@ class Describer:
             number = record.numbers[at] if at < len(record.numbers) else 0
             parts = [_Part(kind, op, number, at in same and (kind == "run" or _is_about_inode(op)))]
             if not errno and at not in same:
-                if kind == "run":
+                if kind == "run" and record.step_numbers:
                     steps = zip(footprint.steps(op), step_numbers, strict=False)
                     parts = [
                         _Part(one, getattr(step, one), ino, n in same_steps, step.at_ns) for (one, step), (n, ino) in steps

@@ -239,5 +239,5 @@ async def test_every_operation_can_be_described(kind: str) -> None:
         payload = raft_pb2.LogEntry(items=[item]).SerializeToString()
         record = changelog_pb2.Record(index=9, payload=payload, errnos=[0], numbers=[0])
         [change] = [one async for one in describer.changes(record)]
-        assert change.op == (field.name if field else kind)
+        assert change.op == (field.name.replace("create_file", "create") if field else kind)
         assert [one.op async for one in done.changes(record)] == [change.op] * (change.op not in HOUSEKEEPING)
