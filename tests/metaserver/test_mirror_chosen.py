@@ -20,6 +20,7 @@ from keelfs.core.entry import ROOT, Item
 from keelfs.core.errors import FsError
 from keelfs.core.model import CopiedRange
 from keelfs.metaserver.mirror.mirror_store import Copying
+from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.slices_in_use import pieces
 from tests.core.core_world import World
 
@@ -56,7 +57,8 @@ class Site:
         self.tell([(op, self.world.do(op)) for op in changes])
 
     def tell(self, applied: list[tuple[Any, e.Result]]) -> None:
-        self.copying.observe([Item(self.world.session, 0, 0, op) for op, _ in applied], [result for _, result in applied])
+        items = [Item(self.world.session, 0, 0, op) for op, _ in applied]
+        Observers(each_entry=[self.copying.observe]).notify(items, [result for _, result in applied])
 
     def copy(self) -> None:
         told = self.copying.arrived(self.position)
