@@ -59,7 +59,10 @@ def leases(place: Place) -> Check:
         new.mkdir()
         os.link(place.file, new / "linked")
         (new / "written").write_bytes(b"new")
+        (new / "passing" / "below").mkdir(parents=True)  # from here on, the steps of one run
+        (new / "passing" / "below" / "link").symlink_to("nowhere")
         (new / "written").rename(new / "renamed")
+        shutil.rmtree(new / "passing")
         assert sorted(os.listdir(place.there / "new")) == ["linked", "renamed"]
         assert (place.there / "new" / "renamed").read_bytes() == b"new"
         shutil.rmtree(place.there / "new")
