@@ -140,6 +140,7 @@ nav:
   - Internals:
       - Design:
           - ARCHITECTURE.md
+          - internals/one-create.md
           - internals/raft.md
           - internals/takeover.md
           - internals/snapshots.md

@@ -1,6 +1,6 @@
 """The metadata server: stores and replicates the state machine (keelfs/core), and serves it to clients.
 
-Its folders are layers, and server.py connects them. docs/ARCHITECTURE.md lists them, and pyproject.toml has the contract.
+Its folders are layers, and server.py connects them. pyproject.toml has their order.
 """
 
 from keelfs.base import grpc_engine

@@ -30,12 +30,11 @@ from keelfs.objects.stores import open_store
 from tests.metaserver.stream_peer import serving
 
 ROOT = Path(__file__).resolve().parent.parent
-ARCHITECTURE = ROOT / "docs" / "ARCHITECTURE.md"
+ONE_CREATE = ROOT / "docs" / "internals" / "one-create.md"
 DOCUMENTS = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 _REFERENCE = re.compile(r"`((?:[\w.-]+/)*[\w-]+\.py):([A-Za-z_][\w.]*)`")
 _FILE = re.compile(r"`((?:\.?[\w.-]+/)+[\w.-]+\.(?:py|proto|c|md|txt))`")
 _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
-_HEADING = "## One create(), through the code"
 
 
 def names_in(path: Path) -> set[str]:
@@ -74,8 +73,7 @@ def test_the_journey_has_no_gap() -> None:
 
 
 def steps() -> list[tuple[int, str, str]]:
-    section = ARCHITECTURE.read_text().split(_HEADING)[1].split("\n## ")[0]
-    return [(int(number), file, name) for number, file, name in _STEP.findall(section)]
+    return [(int(number), file, name) for number, file, name in _STEP.findall(ONE_CREATE.read_text())]
 
 
 class Recorder:
