@@ -15,10 +15,12 @@ from hypothesis import strategies as st
 from keelfs.base.errors import FsError
 from keelfs.client.session.acknowledger import Acknowledger
 from keelfs.client.session.events import SessionEvents
+from keelfs.client.session.receiver import FrameReceiver
 from keelfs.client.session.session import FrameLimits, Session
 from keelfs.client.session.slice_service import COMMIT_BYTES_MAX, COMMIT_SLICES_MAX, _parts
 from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
+from tests.waiting import until
 
 
 def create(name: bytes = b"f") -> pb.Request:
@@ -409,3 +411,29 @@ def test_inline_bytes_of_a_request_are_bounded() -> None:
     inline = [SliceToCommit(0, n * 4096, n + 1, 4096, 0, 4096, bytes(4096)) for n in range(20)]
     assert [sum(len(one.data) for one in part) for part in _parts(inline)] == [COMMIT_BYTES_MAX, 4 * 4096]
     assert COMMIT_BYTES_MAX == 64 << 10
+
+
+async def test_a_client_that_closes_lets_its_search_for_a_leader_clean_up() -> None:
+    """The second cancellation reached the search, which then left the streams of its attempts open."""
+    cleaning, go_on, cleaned = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def search() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cleaning.set()
+            await until(go_on.is_set)
+            cleaned.set()
+
+    receiver = FrameReceiver(Mock(), Mock(), Mock(), SessionEvents(), Mock())
+    receiver._renew = lambda: None
+    serving = asyncio.create_task(receiver.serve(Mock()))
+    searching = receiver._probing.start(search())
+    await until(lambda: receiver.connected)
+    receiver.stop(Mock())
+    await until(cleaning.is_set)
+    serving.cancel()
+    await asyncio.wait([serving])
+    go_on.set()
+    await asyncio.wait([searching])
+    assert cleaned.is_set()

@@ -98,7 +98,8 @@ class FrameReceiver:
             stream.mute()
             self._sender.stop()
             self._acknowledger.close()
-            await self._probing.close()
+            self._probing.cancel()
+            await self._probing.wait()  # a second cancellation must not reach the search: it still has streams to abort
 
     def stop(self, outcome: StreamEnded | AttachedStream) -> bool:
         """Make `serve` return this. False: it has an outcome already."""
