@@ -144,6 +144,18 @@ class Sides:
         assert results[0] == results[1], f"as uid {self.uid}: KeelFS gives {results[0]!r}, the local file system {results[1]!r}"
         return results[0]
 
+    def chown_without_ids(self, path: bytes) -> None:
+        """chown(path, -1, -1). Where ext4 refuses to clear the set-id bits of another user's file, KeelFS succeeds and leaves
+        them (docs/reference/filesystem.md)."""
+        ours, local = (self._one(lambda root: os.lchown(root + b"/" + path, -1, -1), root) for root in self.roots)
+        if local == "OSError EPERM":
+            found = os.lstat(self.roots[1] + b"/" + path)
+            assert found.st_mode & (stat.S_ISUID | stat.S_ISGID)
+            assert self.uid not in (0, found.st_uid)
+            local = None
+        assert ours == local, f"as uid {self.uid}: KeelFS gives {ours!r} instead of {local!r}"
+        self.both(lambda root: attributes(root + b"/" + path))
+
     def _one(self, call: Callable[[bytes], Any], root: bytes) -> Any:
         with self._identity():
             try:
@@ -346,7 +358,10 @@ class SideBySide(RuleBasedStateMachine):
 
     @rule(path=PATHS, uid=st.sampled_from([-1, 0, USER, 1234]), gid=st.sampled_from([-1, 0, USER, 4321]))
     def chown(self, path: bytes, uid: int, gid: int) -> None:
-        self.both(lambda root: os.lchown(root + b"/" + path, uid, gid))
+        if uid == gid == -1:
+            self.sides.chown_without_ids(path)
+        else:
+            self.both(lambda root: os.lchown(root + b"/" + path, uid, gid))
 
     @rule(path=PATHS, atime=TIMES, mtime=TIMES)
     def utimens(self, path: bytes, atime: int, mtime: int) -> None:
@@ -451,6 +466,19 @@ def drive(cluster: Cluster, scratch: Path, runs: int, steps: int) -> None:
             suppress_health_check=list(HealthCheck),
         ),
     )
+
+
+def test_a_chown_without_ids_clears_set_id_bits_only_for_the_owner_and_root(cluster: Cluster, home: Path) -> None:
+    sides = Sides((cluster.mountpoint, cluster.mountpoint), home)
+    home.chmod(0o755)
+    for uid, mode in itertools.product(USERS, (0o755, 0o4755, 0o2755)):
+        for root in sides.roots:
+            os.close(os.open(root + b"/program", os.O_CREAT))
+            os.chown(root + b"/program", USER, USER)
+            os.chmod(root + b"/program", mode)
+        sides.uid = uid
+        sides.chown_without_ids(b"program")
+        assert stat.S_IMODE((cluster.mountpoint / "program").stat().st_mode) == (0o755 if uid in (0, USER) else mode)
 
 
 @pytest.mark.timeout(900)

@@ -146,7 +146,8 @@ class Attributes:
 
     async def setattr(self, ino: int, changes: AttrChanges, fh: int | None, caller: Caller) -> Attr:
         """An empty change clears setuid and setgid. It comes from chown(path, -1, -1), or precedes a write that carries its own
-        flag for that. Only the owner or root may do it, and the kernel leaves this check to us."""
+        flag for that. Only the owner or root may do it, and the kernel leaves this check to us. Others get no EPERM, because
+        the two requests look the same and the write must go on."""
         valid = changes.valid & _SENT
         if not valid:
             attr = await self.ask_server(ino)
