@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from keelfs.base.tasks import BackgroundTasks, run_together
+from keelfs.base.tasks import BackgroundTasks, SharedTasks, run_together
 
 
 async def _fail() -> None:
@@ -84,3 +84,13 @@ async def test_the_first_error_of_work_that_runs_together_ends_the_rest() -> Non
     with pytest.raises(ValueError, match="boom"):
         await run_together([asyncio.wait_for(never, None), _fail()])
     assert never.cancelled()
+
+
+async def test_a_shared_task_frees_its_key_however_it_ends(caplog: pytest.LogCaptureFixture) -> None:
+    tasks: SharedTasks[str, None] = SharedTasks()
+    tasks.start("fails", _fail())
+    tasks.start("succeeds", asyncio.sleep(0))
+    tasks.start("never starts", asyncio.sleep(0)).cancel()
+    await asyncio.wait(tasks.values())
+    assert not tasks
+    assert not caplog.records

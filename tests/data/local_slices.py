@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Sequence
 
 from keelfs.base.errors import FsError, Refusal
@@ -24,6 +25,7 @@ class LocalSlices(MetaSliceService):
         self.meta = LocalMeta(f'{{"inline_bytes": {inline_bytes}}}')
         self.meta.populate(ROOT, [b"%d" % number for number in range(40)])
         super().__init__(self.meta)
+        self.now_ns = time.time_ns  # no frames bring the time of the leader
         self.commits: list[tuple[int, list[SliceToCommit], bool]] = []
         self.committed: set[int] = set()
         self.refuse: int = 0  # errno of the next commit
