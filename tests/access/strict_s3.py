@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import calendar
-import contextlib
 import threading
 import time
-from collections.abc import Iterator
 from http import HTTPStatus
 from urllib.parse import parse_qsl, urlsplit
 
@@ -15,7 +12,8 @@ from botocore.auth import S3SigV4QueryAuth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from bench.s3_server import Answer, Bucket
+from bench.s3_server import Answer
+from tests.clouds.fake_store import Call, FakeStore
 from tests.integration.object_servers import KEY, SECRET
 
 
@@ -32,49 +30,30 @@ def is_signed(method: str, url: str, headers: dict[str, str], region: str = "us-
     return is_valid and signature == auth.signature(auth.string_to_sign(request, auth.canonical_request(request)), request)
 
 
-class StrictBucket(Bucket):
+class StrictS3(FakeStore):
     """`failures`: the statuses of the next presigned requests, which are executed all the same. `flaw`: of a bad store."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.port = 0
         self.flaw = ""
         self.failures: list[int] = []
         self.presigned: list[str] = []  # methods
+        self._lock = threading.Lock()
 
-    def answer(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Answer:
-        if f"credential={KEY}/" in headers.get("authorization", ""):
-            return super().answer(method, target, headers, body)
+    def answer(self, call: Call) -> None:
+        if len(call.body) < int(call.headers.get("Content-Length", 0)):  # the client has hung up
+            return
+        with self._lock:
+            answer = self._decide(call.command, call.path, call.fields, call.body)
+        call.relay(answer, {"Last-Modified": "Thu, 01 Jan 2026 00:00:00 GMT"})
+
+    def _decide(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Answer:
+        if f"Credential={KEY}/" in headers.get("authorization", ""):
+            return self.bucket.answer(method, target, headers, body)
         source = headers.get("x-amz-copy-source")
         if not is_signed(method, f"http://{headers['host']}{target}", headers) or (source and self.flaw != "copy"):
             return Answer(HTTPStatus.FORBIDDEN, f"<Error><Code>AccessDenied</Code><Message>{target}</Message></Error>".encode())
         self.presigned.append(method)
-        body = super().answer("GET", source, {}, b"").body if source else body
-        answer = super().answer(method, target, {} if self.flaw == "replace" else headers, body)
+        body = self.bucket.answer("GET", source, {}, b"").body if source else body
+        answer = self.bucket.answer(method, target, {} if self.flaw == "replace" else headers, body)
         return Answer(HTTPStatus(self.failures.pop(0))) if self.failures else answer
-
-
-@contextlib.contextmanager
-def strict_s3() -> Iterator[StrictBucket]:
-    bucket, stop = StrictBucket(), asyncio.Event()
-    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-    loop, ready = runner.get_loop(), threading.Event()
-
-    async def connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(asyncio.CancelledError):
-            await bucket.serve(reader, writer)
-
-    def serve() -> None:
-        with runner, contextlib.closing(runner.run(asyncio.start_server(connection, "127.0.0.1", 0))) as server:
-            bucket.port = server.sockets[0].getsockname()[1]
-            ready.set()
-            runner.run(stop.wait())
-
-    thread = threading.Thread(target=serve)
-    thread.start()
-    ready.wait()
-    try:
-        yield bucket
-    finally:
-        loop.call_soon_threadsafe(stop.set)
-        thread.join()

@@ -52,7 +52,7 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
-from tests.access.strict_s3 import StrictBucket, is_signed, strict_s3
+from tests.access.strict_s3 import StrictS3, is_signed
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
@@ -126,16 +126,16 @@ async def contents(file: Any, offset: int = 0, size: int = 1 << 24) -> bytes:
 
 
 @pytest.fixture
-def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictBucket]:
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("bench.s3_server.DELAY_S", 0)
-    with strict_s3() as bucket:
+    with StrictS3().running() as bucket:
         yield bucket
 
 
 @pytest.fixture
-async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
+async def scene(tmp_path: Path, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     monkeypatch.setattr("keelfs.metaserver.data.deleter.INTERVAL_S", 0.02)
     monkeypatch.setattr("keelfs.metaserver.session.delete_assignments.ASSIGNMENT_S", 0.0)
     async with secured(tmp_path, buckets=BucketKeys(), delete_delay_s=0.0) as site, AsyncExitStack() as stack:
@@ -143,7 +143,7 @@ async def scene(tmp_path: Path, s3: StrictBucket, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("options", ["", "&endpoint=https://s3.example:443/base"])
-def test_botocore_signs_the_same(s3: StrictBucket, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
+def test_botocore_signs_the_same(s3: StrictS3, monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     monkeypatch.setenv("AWS_SESSION_TOKEN", "a/b+c=")
     with closing(CloudStore(BucketUrl.of(f"s3://bucket/ä b?region=eu-west-1{options}"))) as store:
         url = store.signer().url("PUT", "vol/1_0_5", put_headers(5), time.time())
@@ -298,7 +298,7 @@ async def test_a_confined_mount_reads_what_is_overwritten_and_compacted(scene: S
 
 
 @with_faults
-async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: StrictBucket) -> None:
+async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: StrictS3) -> None:
     ino = await scene.file(scene.home)
     file = await scene.opened(ino)
     s3.failures = [503, 403]
@@ -315,7 +315,7 @@ async def test_lost_answers_and_refused_urls_are_retried(scene: Scene, s3: Stric
 
 @with_faults
 @pytest.mark.parametrize("server_has_key", [True, False])
-async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictBucket, server_has_key: bool) -> None:
+async def test_compressed_and_encrypted_blocks(tmp_path: Path, s3: StrictS3, server_has_key: bool) -> None:
     keys, url = KeySource(text=b"1" * 64), f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
     data = b"".join(random.randbytes(count * 5000).ljust(BLOCK) for count in range(8))  # blocks of different lengths
     async with secured(tmp_path, buckets=BucketKeys(keys if server_has_key else None)) as site, AsyncExitStack() as stack:
@@ -364,7 +364,7 @@ async def test_only_the_service_deletes_and_only_as_the_owner(scene: Scene) -> N
 
 
 @with_faults
-async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictBucket, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_settings_that_cannot_work_are_refused(scene: Scene, s3: StrictS3, monkeypatch: pytest.MonkeyPatch) -> None:
     async def refuses(why: str, **changes: str) -> None:
         with pytest.raises(grpc.RpcError, match=why):
             await scene.site.admin.make_volume("new", **{"store": scene.store.url, "data_access": "presigned"} | changes)

@@ -15,7 +15,7 @@ import pytest
 import keelfs
 from keelfs.api.client import Client
 from keelfs.tls.certificates import make_client
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster
 from tests.fuse.test_fuse_grants import Team, error_of
 from tests.fuse.users import ALICE, User, as_user
@@ -109,7 +109,7 @@ def test_an_append_only_token(cluster: Cluster) -> None:
 def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    with strict_s3() as s3, Cluster(home, store=place(s3)) as cluster:
+    with StrictS3().running() as s3, Cluster(home, store=place(s3)) as cluster:
         cluster.keelfs("volume", "key", "create", key := home / "key")
         cluster.start("--key-file", key, "--data-access", "presigned")
         top = cluster.mount("mnt", "--key-file", key, "--cache-group", "g")

@@ -1,4 +1,8 @@
-"""A store in a thread, whose answers a test can change. It serves the requests that all three clouds share, and tokens."""
+"""The object store of the tests: a server in a thread, whose answers a test can change.
+
+It serves the requests that all three clouds share, and tokens. Its subclasses verify signatures (StrictS3), fail at random
+(UnreliableS3), or stand before another server (Gate).
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 from urllib.parse import unquote, urlsplit
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from bench.s3_server import Bucket
+from bench.s3_server import Answer, Bucket
 
 _PEM = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
 
@@ -42,6 +46,11 @@ class Call(BaseHTTPRequestHandler):
     def key(self) -> str:
         return unquote(urlsplit(self.path).path[1:].partition("/")[2])
 
+    @property
+    def fields(self) -> dict[str, str]:
+        """The headers, with their names in lower case."""
+        return {name.lower(): value for name, value in self.headers.items()}
+
     def reply(self, status: int, body: bytes = b"", headers: Mapping[str, object] = {}) -> None:
         self.is_answered = True
         self.send_response_only(status)
@@ -50,6 +59,9 @@ class Call(BaseHTTPRequestHandler):
                 self.send_header(name, str(value))
         self.end_headers()
         self.wfile.write(b"" if self.command == "HEAD" else body)
+
+    def relay(self, answer: Answer, headers: Mapping[str, object] = {}) -> None:
+        self.reply(answer.status, answer.body, {**dict(re.findall(r"(.+): (.+)\r\n", answer.headers)), **headers})
 
     def refuse(self, status: int, code: str, headers: Mapping[str, object] = {}) -> None:
         self.reply(status, f"<Error><Code>{code}</Code></Error>".encode(), headers)
@@ -67,9 +79,7 @@ class Call(BaseHTTPRequestHandler):
             token = {"access_token": f"token-{self.server.tokens}", "expires_in": 3600, "expires_on": int(time.time()) + 3600}
             self.reply(200, json.dumps(token).encode(), {"Content-Type": "application/json"})
             return
-        self.server.seen.append(
-            (self.command, self.key, self.is_native, {name.lower(): one for name, one in self.headers.items()})
-        )
+        self.server.seen.append((self.command, self.key, self.is_native, self.fields))
         self.server.fault(self)
         if not self.is_answered:
             self.server.answer(self)
@@ -82,7 +92,7 @@ class Call(BaseHTTPRequestHandler):
 class FakeStore(ThreadingHTTPServer):
     """`fault` sees each request first. `seen`: the method, the key, whether obstore has sent it, and the headers."""
 
-    request_queue_size = 64
+    request_queue_size = 256
 
     def __init__(self, certificate: Path | None = None) -> None:
         super().__init__(("127.0.0.1", 0), Call)
@@ -91,8 +101,9 @@ class FakeStore(ThreadingHTTPServer):
         self.now: Callable[[], float] = time.time
         self.seen: list[tuple[str, str, bool, dict[str, str]]] = []
         self.tokens = 0
-        self._bucket = Bucket()
-        self.endpoint = f"{'https' if certificate else 'http'}://127.0.0.1:{self.server_port}"
+        self.bucket = Bucket()
+        self.port = self.server_port
+        self.endpoint = f"{'https' if certificate else 'http'}://127.0.0.1:{self.port}"
         if certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(certificate)
@@ -100,14 +111,13 @@ class FakeStore(ThreadingHTTPServer):
 
     def answer(self, call: Call) -> None:
         """A download has no ETag, as from the simplest servers."""
-        status, body, lines = self._bucket.answer(call.command, call.path, {"range": call.headers.get("Range", "")}, call.body)
-        call.reply(status, body, dict(re.findall(r"(.+): (.+)\r\n", lines)))
+        call.relay(self.bucket.answer(call.command, call.path, {"range": call.headers.get("Range", "")}, call.body))
 
     def handle_error(self, *_: Any) -> None:
         """Clients hang up in many tests."""
 
     @contextlib.contextmanager
-    def running(self) -> Iterator[FakeStore]:
+    def running(self) -> Iterator[Self]:
         thread = threading.Thread(target=self.serve_forever, args=(0.01,))
         thread.start()
         try:

@@ -16,7 +16,7 @@ from typing import Final
 from playwright.sync_api import Browser, sync_playwright
 
 from keelfs.metaserver.activity.claims import MARK
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, keelfs
 from tests.csi.objects import busy_cluster
 from tests.csi.stored_api import StoredApi, stored_api
@@ -74,7 +74,7 @@ class Scene:
 def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
     keys = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET}
     with contextlib.ExitStack() as stack:
-        bucket = stack.enter_context(strict_s3())
+        bucket = stack.enter_context(StrictS3().running())
         cluster = stack.enter_context(Cluster(home, 3, ("--rehearsal-interval", "0"), env=keys))
         cluster.start("--trash-days", 7, "--capacity", "200GiB")
         cluster.keelfs("format", cluster.url_of("remote"), "--store", f"s3://remote?endpoint=http://127.0.0.1:{bucket.port}")
@@ -85,8 +85,7 @@ def scene(home: Path, listen: str = "127.0.0.1:0") -> Iterator[Scene]:
         cluster.keelfs("quota", "set", f"{cluster.url}/models", "--bytes", "50GiB", "--inodes", "1M")
         cluster.keelfs("grant", "add", "ops", cluster.address, "--role", "operator")
         cluster.keelfs("grant", "add", "speech", f"{cluster.url}/speech")
-        answer = bucket.answer
-        bucket.answer = lambda *request: let_pass(0.4, "a slow store") or answer(*request)
+        bucket.fault = lambda call: let_pass(0.4, "a slow store")
         stack.enter_context(_repeated(lambda number: _allocate(fast / GROWING / f"step-{number}", 8)))
         stack.enter_context(_repeated(lambda number: _store(slow / f"result-{number % 4}")))
         arguments = (cluster.address, "--allow-actions", "--kubernetes", *options_of(cluster.plan.certs, "ops"))

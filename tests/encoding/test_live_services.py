@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, keelfs
 from tests.encoding.test_live_volumes import MARKER, any_has, marked
 from tests.integration.object_servers import CREDENTIALS, free_port
@@ -90,7 +90,7 @@ def test_leaders_die_while_programs_write_and_the_keys_change(home: Path, key_fi
 def test_a_tenant_with_presigned_urls_packs_spills_at_a_takeover_and_reads(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    with strict_s3() as s3, Cluster(home, store=f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}") as cluster:
+    with StrictS3().running() as s3, Cluster(home, store=f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}") as cluster:
         cluster.start("--data-access", "presigned")
         (cluster.mount("admin") / "team").mkdir()
         url, token, held = f"{cluster.url}/team", ("--token-file", home / "token"), Held(cluster, "tenant")

@@ -21,7 +21,7 @@ from keelfs.objects import block
 from keelfs.objects.layout import ObjectNames
 from keelfs.objects.stores import open_store
 from keelfs.protos import dump_frames
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, Process
 from tests.encoding.test_encoded_blocks import with_checksums
 from tests.integration.object_servers import CREDENTIALS
@@ -129,7 +129,7 @@ def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("bench.s3_server.DELAY_S", 0)
-    with strict_s3() as s3:
+    with StrictS3().running() as s3:
         yield f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
 
 

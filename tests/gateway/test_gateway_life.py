@@ -16,7 +16,7 @@ from urllib.parse import quote
 import pytest
 
 from keelfs.protos import meta_pb2 as pb
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, connect
 from tests.gateway.site import PART, Gateway, Keys, everything_in, refused, upload_parts
 from tests.integration.object_servers import CREDENTIALS
@@ -27,7 +27,7 @@ from tests.waiting import wait_for
 def presigned(home: Path, count: int = 1, *options: object, **variables: str) -> Iterator[Cluster]:
     """Only the servers have the keys of the store, and these variables."""
     with (
-        strict_s3() as store,
+        StrictS3().running() as store,
         Cluster(home, count, env=CREDENTIALS, store=f"s3://data?endpoint=http://127.0.0.1:{store.port}") as cluster,
     ):
         for node in cluster.nodes.values():

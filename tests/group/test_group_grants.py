@@ -19,7 +19,7 @@ from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.cloud.store import CloudStore
 from keelfs.protos import meta_pb2 as pb
 from tests.access.samples import mkdir
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.group.group_scene import BLOCK, Scene, impatient, staged
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
@@ -40,7 +40,7 @@ async def files(scene: Scene, admin: Peer, *parents: int) -> tuple[BlockRef, Fil
 async def test_an_owner_gives_out_only_what_the_grant_allows(home: Path, access: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    with strict_s3() as bucket:
+    with StrictS3().running() as bucket:
         url = f"s3://bucket/data?endpoint=http://127.0.0.1:{bucket.port}"
         with closing(CloudStore(BucketUrl.of(url))) as store:
             store.make()

@@ -110,7 +110,7 @@ def soak(home: Path, *, duration_s: float, phase_s: float, stall_s: float) -> No
         (originals / str(number)).write_bytes(chance.randbytes(some_size(chance)))
     issue_key(keys, "key0")
     with contextlib.ExitStack() as stack:
-        s3 = stack.enter_context(UnreliableS3(seed, stall_s))
+        s3 = stack.enter_context(UnreliableS3(seed, stall_s).running())
         disk = stack.enter_context(Cluster(home / "disk", options=_SERVER))
         bad_disk = disk.start_mounted() / "cache"
         env = {"AWS_SHARED_CREDENTIALS_FILE": str(keys), "AWS_EC2_METADATA_DISABLED": "true"}

@@ -16,7 +16,7 @@ from keelfs.admin.stores.moving import move
 from keelfs.core.cluster.forks import APART
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
-from tests.access.strict_s3 import StrictBucket, strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
 from tests.integration.test_full_disk import write_and_sync
@@ -28,14 +28,14 @@ FILES = {str(at): random.Random(at).randbytes(size) for at, size in enumerate([*
 
 
 @pytest.fixture
-def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictBucket]:
+def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    with strict_s3() as bucket:
+    with StrictS3().running() as bucket:
         yield bucket
 
 
-def place(s3: StrictBucket, prefix: str = "first") -> str:
+def place(s3: StrictS3, prefix: str = "first") -> str:
     return f"s3://bucket/{prefix}?endpoint=http://127.0.0.1:{s3.port}"
 
 
@@ -54,7 +54,7 @@ def is_complete(folder: Path) -> bool:
     return {path.name: path.read_bytes() for path in folder.iterdir()} == FILES
 
 
-def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictBucket) -> None:
+def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         old = cluster.start_mounted()
         write(old / "before")
@@ -76,7 +76,7 @@ def test_running_mounts_follow_and_new_ones_need_no_keys(home: Path, s3: StrictB
 
 
 @pytest.mark.soak
-def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictBucket) -> None:
+def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictS3) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
@@ -112,7 +112,7 @@ def test_moves_dumps_and_a_restored_cluster(home: Path, s3: StrictBucket) -> Non
 
 @pytest.mark.soak
 @pytest.mark.parametrize("has_store", [False, True])
-def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictBucket, has_store: bool) -> None:
+def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictS3, has_store: bool) -> None:
     with Cluster(home, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
@@ -136,7 +136,7 @@ def test_a_mirror_signs_for_its_mounts(home: Path, s3: StrictBucket, has_store: 
 
 
 @pytest.mark.soak
-def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictBucket) -> None:
+def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3)) as cluster:
         cluster.start("--data-access", "presigned")
         cluster.env |= NO_KEYS
@@ -152,7 +152,7 @@ def test_a_new_leader_signs_and_deletes(home: Path, s3: StrictBucket) -> None:
 
 
 @pytest.mark.soak
-def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictBucket) -> None:
+def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: StrictS3) -> None:
     key = ("--key-file", home / "key")
     keelfs("volume", "key", "create", key[1])
     with Cluster(home, store=place(s3)) as cluster:
@@ -167,9 +167,7 @@ def test_a_warm_up_of_encrypted_data_needs_no_keys_of_the_store(home: Path, s3: 
 
 
 @pytest.mark.soak
-def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(
-    home: Path, s3: StrictBucket
-) -> None:
+def test_a_writer_sees_no_error_while_its_volume_moves_to_another_group_whose_leader_changes(home: Path, s3: StrictS3) -> None:
     with Cluster(home, 3, store=place(s3), groups=2) as cluster:
         cluster.start("--data-access", "presigned", "--group", 1)
         cluster.env |= NO_KEYS

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
-import threading
 import uuid
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -20,78 +16,13 @@ from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS, Bucket
+from tests.kit.gate import Gate
 from tests.waiting import wait_for
-
-_DENIED = b"<?xml version='1.0'?><Error><Code>AccessDenied</Code><Message>these keys only read</Message></Error>"
-
-
-class Gate:
-    """Stands before an S3 server. `only_reads`: it answers as to keys that may read objects and nothing else. `before`
-    sees each request first, and can hold or change it. `refuses` denies it."""
-
-    def __init__(self, server: int) -> None:
-        self.only_reads = False
-        self.before: Callable[[BaseHTTPRequestHandler], object] = lambda request: None
-        self.refuses: Callable[[BaseHTTPRequestHandler], bool] = lambda request: False
-        self.refused: list[str] = []
-        gate = self
-
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-
-            def log_message(self, *_: object) -> None: ...
-
-            def handle(self) -> None:
-                with suppress(ConnectionError):  # a test has killed the client
-                    super().handle()
-
-            def _pass(self) -> None:
-                body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-                lists = self.command == "GET" and "list-type" in self.path
-                gate.before(self)
-                if gate.refuses(self) or (gate.only_reads and (self.command not in ("GET", "HEAD") or lists)):
-                    gate.refused.append(f"{self.command} {self.path}")
-                    self._answer(403, [], _DENIED)
-                    return
-                with closing(http.client.HTTPConnection("127.0.0.1", server, timeout=30)) as there:
-                    there.request(self.command, self.path, body, dict(self.headers))
-                    reply = there.getresponse()
-                    self._answer(reply.status, reply.getheaders(), reply.read())
-
-            def _answer(self, status: int, headers: list[tuple[str, str]], data: bytes) -> None:
-                self.send_response(status)
-                length = str(len(data))
-                for name, value in headers:
-                    if name.lower() == "content-length" and self.command == "HEAD":
-                        length = value
-                    elif name.lower() not in ("content-length", "connection", "transfer-encoding", "date", "server"):
-                        self.send_header(name, value)
-                self.send_header("Content-Length", length)
-                self.end_headers()
-                if self.command != "HEAD":
-                    self.wfile.write(data)
-
-            do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _pass
-
-        self._http = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self._http.daemon_threads = True
-        self.port = self._http.server_port
-
-    @contextmanager
-    def open(self) -> Iterator[Gate]:
-        thread = threading.Thread(target=self._http.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            yield self
-        finally:
-            self._http.shutdown()
-            thread.join()
-            self._http.server_close()
 
 
 def test_a_read_only_mount_needs_keys_that_read_and_no_more(moto: int, home: Path) -> None:
     with (
-        Gate(moto).open() as gate,
+        Gate(moto).running() as gate,
         closing(Bucket(moto, gate.port)) as store,
         Cluster(home, store=store.url, env=store.env) as cluster,
     ):

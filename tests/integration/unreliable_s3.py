@@ -1,9 +1,8 @@
-"""An S3 server in memory, behind a proxy that disturbs one request in twenty and refuses expired keys."""
+"""An S3 server in memory that disturbs one request in twenty and refuses expired keys."""
 
 from __future__ import annotations
 
 import base64
-import contextlib
 import hashlib
 import random
 import re
@@ -15,13 +14,13 @@ import zlib
 from collections import Counter
 from collections.abc import Callable
 from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Final, Self
+from typing import Final
 
 import anycrc
 from crc32c import crc32c
 
-from bench.s3_server import Answer, Bucket
+from bench.s3_server import Answer
+from tests.clouds.fake_store import Call, FakeStore
 from tests.waiting import let_pass
 
 SHARE: Final = 0.05
@@ -46,16 +45,14 @@ _CHECKSUMS: Final[dict[str, Callable[[bytes], bytes]]] = {
 }
 
 
-class UnreliableS3(ThreadingHTTPServer):
+class UnreliableS3(FakeStore):
     """Faults begin with `disturb`. `faults` counts them by name; `used` and `refused` count requests by their access key."""
-
-    request_queue_size = 256
 
     def __init__(self, seed: int, stall_s: float) -> None:
         """Delays last up to a tenth of `stall_s`."""
-        super().__init__(("127.0.0.1", 0), _Request)
-        self.url = f"s3://bucket?endpoint=http://127.0.0.1:{self.server_port}"
-        self.bucket, self.stall_s, self.chance = Bucket(), stall_s, random.Random(seed)
+        super().__init__()
+        self.url = f"s3://bucket?endpoint={self.endpoint}"
+        self.stall_s, self.chance = stall_s, random.Random(seed)
         self.lock = threading.Lock()
         self.expired: set[str] = set()
         self.faults: Counter[str] = Counter()
@@ -82,13 +79,44 @@ class UnreliableS3(ThreadingHTTPServer):
         at = self.chance.randrange(len(data))
         return data[:at] + bytes([data[at] ^ 1 << self.chance.randrange(8)]) + data[at + 1 :]
 
-    def __enter__(self) -> Self:
-        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
-        return self
+    def answer(self, call: Call) -> None:
+        if len(call.body) == int(call.headers.get("Content-Length", 0)):
+            with self.lock:
+                fault, answer = self._decide(call)
+            self._send(call, fault, answer)
 
-    def __exit__(self, *_: object) -> None:
-        self.shutdown()
-        self.server_close()
+    def _decide(self, call: Call) -> tuple[str, Answer]:
+        headers, body = call.fields, call.body
+        key = headers["authorization"].partition("Credential=")[2].partition("/")[0]
+        if key in self.expired:
+            self.refused[key] += 1
+            return "", _refusal(HTTPStatus.BAD_REQUEST, "ExpiredToken")
+        self.used[key] += 1
+        fault = self.fault_for(call.command)
+        if fault == "throttle":
+            return fault, _refusal(HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown")
+        if fault == "damaged request":
+            body = self.damaged(body)
+        if code := mismatch(headers, body):
+            return fault, _refusal(HTTPStatus.BAD_REQUEST, code)
+        answer = self.bucket.answer(call.command, call.path, headers, body)
+        return fault, answer._replace(body=self.damaged(answer.body)) if fault == "damaged answer" else answer
+
+    def _send(self, call: Call, fault: str, answer: Answer) -> None:
+        whole, pause_s = b"".join(answer.encoded(call.command)), self.chance.random() * self.stall_s / 10
+        if fault in ("cut", "stall"):
+            call.wfile.write(whole[: len(whole) // 2])
+            if fault == "stall":  # until the client hangs up, at the latest
+                select.select([call.connection], [], [], self.stall_s)
+            call.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            call.connection.close()
+            call.close_connection = True
+            return
+        step = len(whole) // (_TRICKLES if fault == "trickle" else 1)
+        for start in range(0, len(whole), step):
+            if fault in ("delay", "trickle"):
+                let_pass(pause_s * step / len(whole), "the fault")
+            call.wfile.write(whole[start : start + step])
 
 
 def _refusal(status: HTTPStatus, code: str) -> Answer:
@@ -102,57 +130,3 @@ def mismatch(headers: dict[str, str], body: bytes) -> str:
         return "XAmzContentSHA256Mismatch"
     is_wrong = any(base64.b64decode(headers[name]) != digest(body) for name, digest in _CHECKSUMS.items() if name in headers)
     return "BadDigest" if is_wrong else ""
-
-
-class _Request(BaseHTTPRequestHandler):
-    protocol_version = "HTTP/1.1"
-    server: UnreliableS3
-
-    def log_message(self, format: str, *args: object) -> None:
-        pass
-
-    def handle(self) -> None:
-        with contextlib.suppress(ConnectionError):  # a client that has another answer hangs up
-            super().handle()
-
-    def _serve(self) -> None:
-        headers = {name.lower(): value for name, value in self.headers.items()}
-        length = int(headers.get("content-length", 0))
-        if len(body := self.rfile.read(length)) == length:
-            with self.server.lock:
-                fault, answer = self._decide(headers, body)
-            self._send(fault, answer)
-
-    do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _serve
-
-    def _decide(self, headers: dict[str, str], body: bytes) -> tuple[str, Answer]:
-        server, key = self.server, headers["authorization"].partition("Credential=")[2].partition("/")[0]
-        if key in server.expired:
-            server.refused[key] += 1
-            return "", _refusal(HTTPStatus.BAD_REQUEST, "ExpiredToken")
-        server.used[key] += 1
-        fault = server.fault_for(self.command)
-        if fault == "throttle":
-            return fault, _refusal(HTTPStatus.SERVICE_UNAVAILABLE, "SlowDown")
-        if fault == "damaged request":
-            body = server.damaged(body)
-        if code := mismatch(headers, body):
-            return fault, _refusal(HTTPStatus.BAD_REQUEST, code)
-        answer = server.bucket.answer(self.command, self.path, headers, body)
-        return fault, answer._replace(body=server.damaged(answer.body)) if fault == "damaged answer" else answer
-
-    def _send(self, fault: str, answer: Answer) -> None:
-        whole, pause_s = b"".join(answer.encoded(self.command)), self.server.chance.random() * self.server.stall_s / 10
-        if fault in ("cut", "stall"):
-            self.wfile.write(whole[: len(whole) // 2])
-            if fault == "stall":  # until the client hangs up, at the latest
-                select.select([self.connection], [], [], self.server.stall_s)
-            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            self.connection.close()
-            self.close_connection = True
-            return
-        step = len(whole) // (_TRICKLES if fault == "trickle" else 1)
-        for start in range(0, len(whole), step):
-            if fault in ("delay", "trickle"):
-                let_pass(pause_s * step / len(whole), "the fault")
-            self.wfile.write(whole[start : start + step])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import email.utils
 import json
 import os
 import resource
@@ -24,7 +23,7 @@ from keelfs.admin.doctor.scope import scope_of
 from keelfs.fuseclient.kernel import mount as kernel_mount
 from keelfs.fuseclient.kernel import protocol
 from keelfs.tls.certificates import make_client, renew
-from tests.access.strict_s3 import strict_s3
+from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, keelfs
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not
 from tests.integration.object_servers import CREDENTIALS
@@ -325,8 +324,7 @@ def test_a_dead_node_and_then_no_majority(three):
 
 
 def test_s3_with_keys_and_with_presigned_urls(home):
-    with strict_s3() as bucket:
-        answer, date = bucket.answer, f"Date: {email.utils.formatdate(time.time() + 7300, usegmt=True)}\r\n"
+    with StrictS3().running() as bucket:
         store = f"s3://bucket/p?endpoint=http://127.0.0.1:{bucket.port}"
         without = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
         without |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
@@ -338,7 +336,7 @@ def test_s3_with_keys_and_with_presigned_urls(home):
             wrong = cluster.env | {"AWS_ACCESS_KEY_ID": "other"}
             assert "AccessDenied" in doctor(cluster.url, env=wrong).says("store", "problem")
             cluster.keelfs("volume", "set", cluster.url, "--data-access", "presigned")
-            bucket.answer = lambda *request: answer(*request)._replace(headers=date)
+            bucket.now = lambda: time.time() + 7300
             report = doctor(cluster.url, env=without)
             assert "the store accepts them" in report.says("store", "ok"), report
             assert "ahead of this machine's; S3 refuses" in report.says("store-clock", "problem")

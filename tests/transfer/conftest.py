@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.object_servers import CREDENTIALS, KEY, SECRET, Processes, free_port
-from tests.integration.test_store_credentials import Gate
+from tests.kit.gate import Gate
 from tests.kubernetes.harness import programs
 from tests.transfer.lake import Lake
 
@@ -33,7 +33,7 @@ def server(scratch: Path, request: pytest.FixtureRequest) -> Iterator[int]:
 
 @pytest.fixture
 def gate(server: int) -> Iterator[Gate]:
-    with Gate(server).open() as opened:
+    with Gate(server).running() as opened:
         yield opened
 
 

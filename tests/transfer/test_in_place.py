@@ -18,7 +18,7 @@ from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.parallel import Threads
-from tests.integration.test_store_credentials import Gate
+from tests.kit.gate import Gate
 from tests.transfer.lake import MIB, Lake
 
 Decide = Callable[..., Pinned | str]

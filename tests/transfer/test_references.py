@@ -30,7 +30,7 @@ from keelfs.objects.foreign.reference import Reference
 from keelfs.objects.layout import object_key
 from keelfs.objects.object_store import ObjectDenied, ObjectMissing, ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
-from tests.integration.test_store_credentials import Gate
+from tests.kit.gate import Gate
 from tests.transfer.lake import MIB, Lake
 
 BLOCK = BlockId("uuid", 7, 0, MIB)
@@ -92,7 +92,7 @@ def read(store: VolumeStore, *ranges: tuple[int, int], codec: Codec | None = Non
 def test_a_small_read_fetches_only_its_segments(store: VolumeStore, lake: Lake, gate: Gate) -> None:
     refer(store, lake)
     asked: list[str] = []
-    gate.before = lambda request: asked.append(request.headers["Range"])
+    gate.fault = lambda request: asked.append(request.headers["Range"])
     assert read(store, (SEGMENT_BYTES + 1, 9), (MIB - 5, 5), (0, MIB)) == [DATA[65637:65646], DATA[-5:], DATA[100:]]
     assert asked == ["bytes=65636-131171", "bytes=983140-1048675", "bytes=100-1048675"]
 
@@ -107,7 +107,7 @@ def test_a_reference_cannot_replace_an_encrypted_block(store: VolumeStore, lake:
 
 def test_forged_references_cause_no_request(store: VolumeStore, settings: VolumeSettings, lake: Lake, gate: Gate) -> None:
     asked: list[str] = []
-    gate.before = lambda request: asked.append(request.path)
+    gate.fault = lambda request: asked.append(request.path)
     keys = ("closed/a", "opener/a", "open/../closed/a", "open/..\\closed", "open//a", "open/other/chunks/0/0/1_0_9")
     for bucket, key in [("other", "open/a"), *((lake.name, one) for one in (*keys, "open/_backups/v/1"))]:
         store.put(KEY, [reference.encode(Reference(bucket, key, "etag", ""), BLOCK)])
@@ -147,6 +147,6 @@ def test_a_server_that_ignores_a_header_gives_no_other_bytes(
     refer(store, lake)
     if header == "If-Match":
         lake.put("open/a", DATA[::-1])
-    gate.before = lambda request: request.headers.__delitem__(header)
+    gate.fault = lambda request: request.headers.__delitem__(header)
     with pytest.raises(ObjectStoreError, match=why):
         store.get(KEY)

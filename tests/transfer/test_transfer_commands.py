@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
-from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +21,11 @@ import pytest
 from keelfs.base.part import Part
 from keelfs.objects.block import REFERENCE_BYTES
 from tests import acl_text
+from tests.clouds.fake_store import Call
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
-from tests.integration.test_store_credentials import Gate
 from tests.keelfs.test_cli_kinds_of_files import KINDS
+from tests.kit.gate import Gate
 from tests.transfer.lake import MIB, Lake
 from tests.waiting import DEADLINE_S, wait_for
 from tests.zygote import Child, zygote
@@ -85,23 +85,21 @@ def tree(top: Path) -> dict[str, bytes | None]:
     return {str(path.relative_to(top)): None if path.is_dir() else path.read_bytes() for path in top.rglob("*")}
 
 
-def is_part(number: int, request: BaseHTTPRequestHandler) -> bool:
+def is_part(number: int, request: Call) -> bool:
     return request.headers.get("Range", "").startswith(f"bytes={number * 8 * MIB}-")
 
 
 @contextmanager
-def held(
-    site: Site, gate: Gate, at: Callable[[BaseHTTPRequestHandler], bool], *words: object
-) -> Iterator[tuple[Child, threading.Event]]:
+def held(site: Site, gate: Gate, at: Callable[[Call], bool], *words: object) -> Iterator[tuple[Child, threading.Event]]:
     """Start a command, and wait until it makes such a request. Those wait for the event, or the end of the context."""
     reached, go_on = threading.Event(), threading.Event()
 
-    def hold(request: BaseHTTPRequestHandler) -> None:
+    def hold(request: Call) -> None:
         if at(request):
             reached.set()
             go_on.wait(2 * DEADLINE_S)
 
-    gate.before = hold
+    gate.fault = hold
     with open(os.devnull, "r+b") as nothing, open(site.cluster.home / "held.log", "wb") as log:
         child = zygote().start(list(map(str, words)), site.cluster.env, "", (nothing.fileno(), log.fileno(), log.fileno()))
     try:
@@ -417,7 +415,7 @@ def test_objects_in_place_are_never_changed(site: Site, lake: Lake, gate: Gate) 
     lake.put("p/small", b"small")
     methods: set[str] = set()
     ranges: list[str] = []
-    gate.before = lambda request: (methods.add(request.command), ranges.append(request.headers.get("Range", "")))
+    gate.fault = lambda request: (methods.add(request.command), ranges.append(request.headers.get("Range", "")))
     with site.volume("kept", "--trash-days", 0) as url:
         top = site.mount(url)  # it learns of the source while it runs
         site.run("volume", "set", url, "--add-source", lake.url("p"))
