@@ -6,6 +6,7 @@ The servers are processes of their own, so that they share no interpreter with a
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import socket
@@ -75,19 +76,28 @@ class Folder:
         (self._root / key).unlink()
 
 
+def s3_client(port: int) -> S3Client:
+    """Of the server at this port, with the tests' keys. The caller closes it."""
+    config = Config(
+        s3={"addressing_style": "path"},
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+    )
+    return _session().client("s3", endpoint_url=f"http://127.0.0.1:{port}", config=config)
+
+
+@functools.cache
+def _session() -> boto3.Session:
+    """A new one would parse the description of S3 again, which takes longer than most tests."""
+    return boto3.Session(KEY, SECRET, region_name="us-east-1")
+
+
 class Bucket:
     """s3://, a fresh bucket. `through`: the port that KeelFS is told, the server's own when 0."""
 
     def __init__(self, port: int, through: int = 0) -> None:
         self._name = f"keelfs-{uuid.uuid4().hex[:12]}"
-        self._s3: S3Client = boto3.session.Session().client(
-            "s3",
-            endpoint_url=f"http://127.0.0.1:{port}",
-            region_name="us-east-1",
-            aws_access_key_id=KEY,
-            aws_secret_access_key=SECRET,
-            config=Config(s3={"addressing_style": "path"}, request_checksum_calculation="when_required"),
-        )
+        self._s3 = s3_client(port)
         self._s3.create_bucket(Bucket=self._name)
         self.url = f"s3://{self._name}/some/prefix?endpoint=http://127.0.0.1:{through or port}"
         self.env: Mapping[str, str] = CREDENTIALS

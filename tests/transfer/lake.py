@@ -4,15 +4,8 @@ from __future__ import annotations
 
 import uuid
 from contextlib import closing
-from typing import TYPE_CHECKING
 
-import boto3
-from botocore.config import Config
-
-from tests.integration.object_servers import KEY, SECRET
-
-if TYPE_CHECKING:
-    from mypy_boto3_s3 import S3Client
+from tests.integration.object_servers import s3_client
 
 MIB = 1 << 20
 
@@ -23,9 +16,7 @@ class Lake:
     def __init__(self, port: int, through: int = 0) -> None:
         self.name = f"lake-{uuid.uuid4().hex[:12]}"
         self._port = through or port
-        config = Config(request_checksum_calculation="when_required", response_checksum_validation="when_required")
-        session = boto3.session.Session(KEY, SECRET, region_name="us-east-1")
-        self.s3: S3Client = session.client("s3", endpoint_url=f"http://127.0.0.1:{port}", config=config)
+        self.s3 = s3_client(port)
         self.s3.create_bucket(Bucket=self.name)
 
     def url(self, prefix: str = "") -> str:
