@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import errno
-from typing import Any
 
 import pytest
-from local_slices import INO, LocalSlices
-from manual_threads import ManualClock, ManualThreads, pump, read
+from local_slices import INO
+from manual_mount import ManualMount
+from manual_threads import ManualClock, read
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
@@ -16,27 +16,19 @@ from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.file_data import StoredFile
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.slices import CHUNK_BYTES
-from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES
 INLINE = 512
 
 
-class Mounts:
-    """Two of them, A and B. Made inside a running loop."""
+class Mounts(ManualMount):
+    """Two of them, A and B, which share their threads."""
 
     def __init__(self) -> None:
-        self.store = MemoryStore()
-        self.service = LocalSlices(INLINE)
-        self.threads = ManualThreads()
-        settings = DataSettings("vol", block_bytes=BLOCK, inline_bytes=INLINE, buffer_bytes=60 * BLOCK)
-        self.paths = [
-            StoreDataPath(self.store, self.service, settings, clock=ManualClock(), threads=self.threads) for _ in range(2)
-        ]
-        self.a, self.b = [path.file(self.service.attr()) for path in self.paths]
-
-    async def do(self, work: Any) -> Any:
-        return await pump(work, self.threads)
+        super().__init__(DataSettings("vol", block_bytes=BLOCK, inline_bytes=INLINE, buffer_bytes=60 * BLOCK))
+        other = StoreDataPath(self.store, self.service, self.settings, clock=ManualClock(), threads=self.threads)
+        self.paths = [self.path, other]
+        self.a, self.b = self.open(), other.file(self.service.attr())
 
     async def append(self, file: StoredFile, data: bytes) -> None:
         """As a handle with O_APPEND does."""

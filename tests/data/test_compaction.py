@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from local_slices import INO, LocalSlices
-from manual_threads import ManualClock, ManualThreads, pump, read
+from manual_mount import ManualMount
+from manual_threads import pump, read
 
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
@@ -22,7 +23,6 @@ from keelfs.core.ops import compact_chunk
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.slices import CHUNK_BYTES, ZEROS, SliceExtent
-from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES
 SETTINGS = DataSettings("vol", block_bytes=BLOCK, inline_bytes=512)
@@ -70,15 +70,13 @@ def test_both_sides_name_extents_alike() -> None:
     assert ours == compact_chunk.digest([Extent(*one) for one in seen])
 
 
-class World:
+class World(ManualMount):
     def __init__(self) -> None:
-        self.store, self.service = MemoryStore(), LocalSlices()
-        self.threads, self.clock = ManualThreads(), ManualClock()
-        self.path = StoreDataPath(self.store, self.service, SETTINGS, clock=self.clock, threads=self.threads)
+        super().__init__(SETTINGS, service=LocalSlices())
         self.content = bytearray()
 
     async def write(self, *ranges: tuple[int, int], flush: bool = True) -> None:
-        file = self.path.file(self.service.attr())
+        file = self.open()
         for at, length in ranges:
             data = bytes((at + length + n) % 255 + 1 for n in range(length))
             file.write(at, memoryview(data), False)
@@ -90,7 +88,7 @@ class World:
         assert file.close() is None
 
     async def read(self) -> bytes:
-        file = self.path.file(self.service.attr())
+        file = self.open()
         found = await read(file, 0, len(self.content) + 1, self.threads)
         file.close()
         return found

@@ -20,7 +20,7 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 def test_growth_is_what_held_nothing(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
     async def run() -> None:
         world = World()
-        file = world.file()
+        file = world.open()
         covered: set[int] = set()
         for step, (at, count) in [*steps, ("look", asked)]:
             offset, length = START + at * STEP, count * STEP

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import errno
 import random
-from typing import Any
 
 import pytest
 from local_slices import LocalSlices
-from manual_threads import ManualClock, ManualThreads, pump, read
+from manual_mount import ManualMount
+from manual_threads import read
 
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
-from keelfs.client.data.data_path import StoreDataPath
 from keelfs.client.data.dirty import DirtyFile
 from keelfs.client.data.dirty_extent import PACK_EXTENTS_MAX, DirtyExtent, Pack
 from keelfs.objects.block import SEGMENT_BYTES
@@ -99,19 +98,11 @@ def test_a_pack_lives_as_long_as_one_of_its_extents() -> None:
     assert not dirty
 
 
-class World:
-    """One mount with everything in hand. Made inside a running loop."""
-
+class World(ManualMount):
     def __init__(self, block_bytes: int = BLOCK, store: MemoryStore | None = None, service: LocalSlices | None = None) -> None:
-        self.store = store or MemoryStore()
-        self.service = service or LocalSlices(INLINE)
-        self.threads = ManualThreads()
         settings = DataSettings("vol", block_bytes=block_bytes, inline_bytes=INLINE, buffer_bytes=60 * BLOCK)
-        self.path = StoreDataPath(self.store, self.service, settings, clock=ManualClock(), threads=self.threads)
-        self.file = self.path.file(self.service.attr())
-
-    async def do(self, work: Any) -> Any:
-        return await pump(work, self.threads)
+        super().__init__(settings, store, service)
+        self.file = self.open()
 
     async def read(self, offset: int, size: int) -> bytes:
         return await read(self.file, offset, size, self.threads)

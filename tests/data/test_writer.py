@@ -7,42 +7,26 @@ import errno
 from typing import Any
 
 import pytest
-from local_slices import INO, LocalSlices
-from manual_threads import ManualClock, ManualThreads, pump, read
+from local_slices import INO
+from manual_mount import ManualMount
+from manual_threads import read
 
 from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.settings import DataSettings, StoreLimits
-from keelfs.client.data.data_path import StoreDataPath
-from keelfs.client.data.file_data import StoredFile
 from keelfs.objects.block import SEGMENT_BYTES
 from keelfs.objects.codec import Codec
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
-from tests.contracts.memory_store import MemoryStore
 
 BLOCK = SEGMENT_BYTES
 
 
-class World:
-    """One mount with everything in hand. Made inside a running loop."""
-
+class World(ManualMount):
     def __init__(self, **settings: Any) -> None:
-        self.store = MemoryStore()
-        self.threads = ManualThreads()
-        self.clock = ManualClock()
-        self.settings = DataSettings("vol", block_bytes=BLOCK, **{"inline_bytes": 512, "buffer_bytes": 60 * BLOCK, **settings})
-        self.service = LocalSlices(self.settings.inline_bytes)
-        self.path = StoreDataPath(
-            self.store, self.service, self.settings, clock=self.clock, now_ns=lambda: 5, threads=self.threads
-        )
-
-    def file(self, ino: int = INO) -> StoredFile:
-        return self.path.file(self.service.attr(ino))
-
-    async def do(self, work: Any) -> Any:
-        return await pump(work, self.threads)
+        settings = {"inline_bytes": 512, "buffer_bytes": 60 * BLOCK, **settings}
+        super().__init__(DataSettings("vol", block_bytes=BLOCK, **settings), now_ns=lambda: 5)
 
     async def settle(self) -> None:
         """Let everything go on that can, but run no job."""
@@ -59,7 +43,7 @@ class World:
 
 async def test_small_data_travels_in_the_commit() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(10, memoryview(b"x" * 500), True)
     attr: Attr = await world.do(file.flush())
     assert attr.fields.size == 510
@@ -72,7 +56,7 @@ async def test_small_data_travels_in_the_commit() -> None:
 
 async def test_nothing_dirty_nothing_done() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     assert await world.do(file.flush()) is None
     assert world.service.commits == []
     assert file.close() is None
@@ -80,7 +64,7 @@ async def test_nothing_dirty_nothing_done() -> None:
 
 async def test_privileges_are_dropped_once() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"a"), True)
     await world.do(file.flush())
     file.write(0, memoryview(b"b"), False)
@@ -90,7 +74,7 @@ async def test_privileges_are_dropped_once() -> None:
 
 async def test_full_blocks_are_uploaded_before_any_flush() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(2 * BLOCK + 5)), False)
     await world.upload(2)
     assert sorted(world.store.objects) == ["vol/chunks/0/0/1_0_65536", "vol/chunks/0/0/1_1_65536"]
@@ -102,7 +86,7 @@ async def test_full_blocks_are_uploaded_before_any_flush() -> None:
 
 async def test_nothing_is_committed_before_its_objects_are_durable() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(3 * BLOCK)), False)
     flush = asyncio.ensure_future(file.flush())
     await world.upload(2)
@@ -114,7 +98,7 @@ async def test_nothing_is_committed_before_its_objects_are_durable() -> None:
 
 async def test_writes_during_a_flush_belong_to_the_next() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"a" * BLOCK), False)
     flush = asyncio.ensure_future(file.flush())
     await world.settle()
@@ -129,7 +113,7 @@ async def test_writes_during_a_flush_belong_to_the_next() -> None:
 
 async def test_a_store_that_is_away_makes_writers_wait_and_then_succeed() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     world.store.fail_puts = [ObjectStoreError("refused", transient=True)] * 12
     file.write(0, memoryview(bytes(BLOCK)), False)
     await world.do(file.flush())
@@ -141,7 +125,7 @@ async def test_a_store_that_is_away_makes_writers_wait_and_then_succeed() -> Non
 
 async def test_a_store_that_stays_away_is_an_error_in_the_end() -> None:
     world = World(store=StoreLimits(timeout_s=60.0))
-    file = world.file()
+    file = world.open()
     world.store.fail_puts = [ObjectStoreError("refused", transient=True)] * 1000
     file.write(0, memoryview(b"k" * BLOCK), False)
     with pytest.raises(FsError, match="EIO"):
@@ -161,7 +145,7 @@ async def test_a_store_that_stays_away_is_an_error_in_the_end() -> None:
 )
 async def test_a_refusal_is_told_by_flush_and_heals(error: ObjectStoreError, number: int) -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     world.store.fail_puts = [error]
     file.write(0, memoryview(b"k" * BLOCK), False)
     with pytest.raises(FsError) as caught:
@@ -179,7 +163,7 @@ async def test_a_refusal_is_told_by_flush_and_heals(error: ObjectStoreError, num
 
 async def test_a_refused_commit_keeps_the_data() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     world.service.refuse = errno.EDQUOT
     file.write(0, memoryview(b"k" * BLOCK), True)
     with pytest.raises(FsError, match="EDQUOT"):
@@ -193,7 +177,7 @@ async def test_a_refused_commit_keeps_the_data() -> None:
 
 async def test_the_buffer_is_bounded_and_writers_wait() -> None:
     world = World(buffer_bytes=12 * BLOCK)  # 8 blocks of dirty data
-    file = world.file()
+    file = world.open()
     limit = world.settings.dirty_bytes_max
     waiting = None
     for number in range(100):
@@ -215,7 +199,7 @@ async def test_the_buffer_is_bounded_and_writers_wait() -> None:
 async def test_a_full_buffer_of_small_files_is_flushed() -> None:
     """Nothing here fills a block by itself, so without a push nothing would ever leave."""
     world = World(buffer_bytes=12 * BLOCK)
-    files = [world.file(INO + number) for number in range(39)]
+    files = [world.open(INO + number) for number in range(39)]
     for file in files:
         waiting = file.write(0, memoryview(bytes(BLOCK // 2)), False)
         if waiting is not None:
@@ -228,7 +212,7 @@ async def test_a_full_buffer_of_small_files_is_flushed() -> None:
 
 async def test_a_failing_file_does_not_stop_the_others() -> None:
     world = World(buffer_bytes=12 * BLOCK)
-    bad, good = world.file(INO), world.file(INO + 1)
+    bad, good = world.open(INO), world.open(INO + 1)
     world.store.fail_puts = [ObjectDenied("no")] * 6
     for number in range(6):
         bad.write(number * BLOCK, memoryview(bytes(BLOCK)), False)
@@ -245,7 +229,7 @@ async def test_a_failing_file_does_not_stop_the_others() -> None:
 
 async def test_data_is_not_kept_back_for_long() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"x"), False)
     world.clock.advance(3)
     await world.settle()
@@ -264,7 +248,7 @@ async def test_committed_attributes_are_told() -> None:
     world = World()
     told: list[tuple[Attr, bool]] = []
     world.path.on_commit = lambda attr, moved: told.append((attr, moved))
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"x"), False)
     attr = await world.do(file.flush())
     assert told == [(attr, False)]
@@ -272,7 +256,7 @@ async def test_committed_attributes_are_told() -> None:
 
 async def test_what_is_given_up_leaves_no_objects() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
     await world.upload(1)
     await world.do(file.close())
@@ -286,20 +270,20 @@ async def test_what_is_given_up_leaves_no_objects() -> None:
 async def test_objects_stay_when_the_commit_had_no_clear_answer(lost: str) -> None:
     """The file may have them. They were deleted with the data that was given up, and what the commit had stored was lost."""
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"x" * 3 * BLOCK), False)
     world.service.lose = lost
     with pytest.raises(FsError):
         await world.do(file.flush())
     await world.do(file.close())
     assert len(world.store.objects) == 3
-    assert await read(world.file(), 0, BLOCK, world.threads) == (b"x" * BLOCK if lost == "after" else b"")
+    assert await read(world.open(), 0, BLOCK, world.threads) == (b"x" * BLOCK if lost == "after" else b"")
     assert len(world.service.open_numbers) == 1  # not settled: that is for the session's end
 
 
 async def test_a_refused_commit_that_is_given_up_leaves_no_objects() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"x" * 3 * BLOCK), False)
     world.service.refuse = errno.EDQUOT
     with pytest.raises(FsError):
@@ -310,7 +294,7 @@ async def test_a_refused_commit_that_is_given_up_leaves_no_objects() -> None:
 
 async def test_what_is_cut_off_leaves_no_objects() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(2 * BLOCK + 7)), False)
     await world.do(file.truncate(0))
     assert file.size == 0
@@ -323,7 +307,7 @@ async def test_what_is_cut_off_leaves_no_objects() -> None:
 async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
     """Else what a dead session wrote would land under the next one, over what others have written since."""
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"u" * BLOCK), False)
     file.write(3 * BLOCK, memoryview(b"inline"), False)
     flush = asyncio.ensure_future(file.flush())
@@ -337,7 +321,7 @@ async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
     await world.do(file.close())
     assert world.store.objects == {}
     # The file's next life is not concerned.
-    fresh = world.file()
+    fresh = world.open()
     fresh.write(0, memoryview(b"new"), False)
     await world.do(fresh.flush())
     assert len(world.service.commits) == 1
@@ -345,7 +329,7 @@ async def test_stopping_commits_stops_even_a_flush_under_way() -> None:
 
 async def test_an_interrupted_flush_commits_once() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     gate = asyncio.Event()
     inner = world.service.commit
 
@@ -369,7 +353,7 @@ async def test_an_interrupted_flush_commits_once() -> None:
 
 async def test_inline_commits_are_bounded() -> None:
     world = World(inline_bytes=20_000)
-    file = world.file()
+    file = world.open()
     for number in range(12):
         file.write(number * 25_000, memoryview(bytes([number + 1]) * 20_000), False)
     await world.do(file.flush())
@@ -380,7 +364,7 @@ async def test_inline_commits_are_bounded() -> None:
 @pytest.mark.parametrize(("offset", "inline"), [(16 * 512 - 500, True), (16 * 512 - 499, False), (CHUNK_BYTES, False)])
 async def test_only_the_start_of_a_file_is_inline(offset: int, inline: bool) -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(offset, memoryview(b"x" * 500), False)
     await world.do(file.flush())
     ((_, (slice_,), _),) = world.service.commits
@@ -390,15 +374,15 @@ async def test_only_the_start_of_a_file_is_inline(offset: int, inline: bool) -> 
 
 async def test_one_file_for_an_inode() -> None:
     world = World()
-    file = world.file()
-    assert world.file() is file
+    file = world.open()
+    assert world.open() is file
     assert file.close() is None
-    assert world.file() is not file
+    assert world.open() is not file
 
 
 async def test_the_largest_file() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     with pytest.raises(FsError, match="EFBIG"):
         file.write(2**57, memoryview(b"x"), False)
 
@@ -413,7 +397,7 @@ def large(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("large")
 async def test_a_block_moves_to_a_large_buffer_whose_old_data_never_shows() -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"a" * 2000), False)
     assert world.path.stats()["dirty_bytes"] == 2000
     file.write(1000, memoryview(b"b" * (BLOCK // 2)), False)
@@ -435,7 +419,7 @@ async def test_a_block_moves_to_a_large_buffer_whose_old_data_never_shows() -> N
 @pytest.mark.parametrize("end", ["flush", "close"])
 async def test_a_large_buffer_leaves_the_budget_however_it_ends(size: int, end: str) -> None:
     world = World()
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(b"x" * (BLOCK + 2000)), False)
     await world.do(file.truncate(size))
     if (ending := getattr(file, end)()) is not None:
@@ -447,7 +431,7 @@ async def test_a_large_buffer_leaves_the_budget_however_it_ends(size: int, end: 
 async def test_only_a_few_blocks_exist_twice_while_the_store_is_slow() -> None:
     """All dirty blocks were encrypted or copied at once, which doubled the buffer."""
     world = World(buffer_bytes=64 * BLOCK)
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(40 * BLOCK)), False)
     await world.settle()
     assert len(world.threads.jobs) == world.settings.requests_max // 2 < 40
@@ -461,7 +445,7 @@ async def test_each_attempt_uploads_the_same_bytes() -> None:
     sent, put = [], world.store.put
     world.store.put = lambda key, parts: (sent.append(b"".join(parts)), put(key, parts))
     world.store.fail_puts = [ObjectStoreError("cut", transient=True)] * 2
-    file = world.file()
+    file = world.open()
     file.write(0, memoryview(bytes(BLOCK)), False)
     await world.do(file.flush())
     assert sent == [*world.store.objects.values()] * 3

@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
-from stream_peer import DEADLINE_S, Peer, ino_of
+from stream_peer import DEADLINE_S, ino_of
 from test_server_real_cluster import Node, grown
 
 from keelfs.metaserver.proxy import downlink, link
@@ -23,31 +23,18 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import MAGIC, framed
 from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
+from tests.metaserver.mount_peer import MountPeer
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
-class Mount(Peer):
-    """Renews its lease, acknowledges invalidations and returns directories, unless it is frozen."""
-
-    frozen = False
-    holds_follow = False
+class Mount(MountPeer):
     renewals = 0
 
     def frame(self, frame: pb.ServerFrame) -> None:
         super().frame(frame)
         self.renewals += frame.renewed
-        recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
-        self.owed = pb.ClientFrame(
-            acknowledged=frame.notice, returned=recalled, holds_follow=self.holds_follow and frame.notice > 0
-        )
-        if (frame.notice or recalled) and not self.frozen:
-            self.thaw()
-
-    def thaw(self) -> None:
-        self.frozen = False
-        self._stream.write(self.owed.SerializeToString())
 
     async def renew(self) -> None:
         before = self.renewals

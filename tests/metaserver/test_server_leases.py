@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from stream_peer import Harness, Peer, channel, ino_of, serving
+from stream_peer import Harness, channel, ino_of, serving
 
 from keelfs.client.operations import FATTR_UID
 from keelfs.core import entry as ops
@@ -24,29 +24,13 @@ from keelfs.protocol import wire
 from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
+from tests.metaserver.mount_peer import MountPeer
 from tests.waiting import until
 
 USER = pb.Cred(uid=0, gid=0, enforce=True)
 
 
-class Mount(Peer):
-    """Acknowledges invalidations at once, and returns directories when they are recalled. `frozen`: does neither."""
-
-    frozen = False
-
-    def frame(self, frame: pb.ServerFrame) -> None:
-        super().frame(frame)
-        if self.frozen:
-            return
-        recalled = [note.recall.ino for note in frame.notifications if note.HasField("recall")]
-        if frame.notice or recalled:
-            assert self._stream is not None
-            self._stream.write(pb.ClientFrame(acknowledged=frame.notice, returned=recalled).SerializeToString())
-
-    @property
-    def recalled(self) -> list[int]:
-        return [note.recall.ino for note in self.notes if note.HasField("recall")]
-
+class Mount(MountPeer):
     async def mkdir(self, name: bytes, parent: int = 0, **request: Any) -> tuple[int, bool]:
         """The new directory, and whether it is leased."""
         made = await self.change(mkdir=pb.MkDir(parent=parent or self.root, name=name, mode=0o755), **request)
