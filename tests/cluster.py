@@ -32,7 +32,7 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -379,3 +379,26 @@ def _one_server(home: Path, groups: int) -> LocalPlan:
     """As users start it, without a node's settings."""
     [port] = free_ports(1, 3 * groups)
     return LocalPlan(home, (LocalNode("n1", f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}", ""),))
+
+
+@contextlib.contextmanager
+def frozen(pid: int | None) -> Iterator[None]:
+    assert pid is not None
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def answer(cluster: Cluster, verb: str, *arguments: object) -> dict[str, Any]:
+    found: dict[str, Any] = json.loads(cluster.keelfs(verb, *arguments, "--json").stdout)
+    return found
+
+
+def authority_in(directory):
+    """A copy of this user's CA, which other tests share."""
+    directory.mkdir()
+    for name in ("ca.crt", "ca.key"):
+        shutil.copy(own_certificates.authority() / name, directory)
+    return directory

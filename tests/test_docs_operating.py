@@ -37,29 +37,7 @@ from keelfs.protos.attr_layout import ATTR_BYTES
 from keelfs.tls.certificates import make_ca
 from tests.command_reference import COMMANDS, PAGE, page
 from tests.keelfs.fake_admin import FakeCluster, FakeNode, admin_of
-
-DOCS = Path(__file__).resolve().parent.parent / "docs"
-TEXTS = [path.read_text() for path in (DOCS / "operations/clusters.md", *sorted((DOCS / "reference").glob("*.md")))]
-_CODE = re.compile(r"`([^`]+)`")
-
-
-def section(title: str) -> str:
-    """What stands below a heading, up to the next one of its level or above. Only one document may have it, once."""
-    level = title.split(" ", 1)[0]
-    found = [rest for text in TEXTS for rest in text.split(f"\n{title}\n")[1:]]
-    assert len(found) == 1, f"{len(found)} sections {title!r}"
-    (rest,) = found
-    return re.split(rf"^#{{2,{len(level)}}} ", rest, maxsplit=1, flags=re.MULTILINE)[0]
-
-
-def tables(text: str) -> list[list[list[str]]]:
-    """Every table as rows of cells, without its two head lines."""
-    blocks = re.findall(r"(?:^\|.*\|$\n?)+", text, re.MULTILINE)
-    return [[[cell.strip() for cell in line.strip("|").split(" |")] for line in block.splitlines()[2:]] for block in blocks]
-
-
-def codes(cell: str) -> list[str]:
-    return _CODE.findall(cell)
+from tests.kit.operating_docs import DOCS, codes, documented, section, tables
 
 
 def test_the_reference_of_commands_is_up_to_date() -> None:
@@ -126,11 +104,6 @@ def test_the_exit_codes() -> None:
 def test_the_mount_options() -> None:
     known = next(line for line in section("### keelfs mount").splitlines() if line.startswith("`-o` knows "))
     assert sorted(codes(known)[1:]) == sorted(MOUNT_OPTIONS)
-
-
-def documented(title: str, table: int = 0) -> list[str]:
-    """The keys that a JSON table names."""
-    return [key for row in tables(section(title))[table] for key in codes(row[0])]
 
 
 def test_the_json_of_status() -> None:

@@ -12,7 +12,7 @@ from tests.examples.blocks import Step, blocks_of, pages_with, steps_of
 from tests.examples.comparison import matches, refreshed
 from tests.examples.mkdocs_hook import html_of
 from tests.examples.reader import REFRESH, follow
-from tests.test_tidy import lines_with
+from tests.kit.repository import lines_with
 
 SHOWN = """ok: n1 leads, 3 of 3 voters work together
 ready at 127.0.0.1:7420 and 127.0.0.1:28073 (process 54)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import ast
 import re
 import runpy
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
+from tests.kit.repository import ROOT, lines_with
+
 PACKAGES = ("keelfs", "metaserver", "raft", "protos", "fuseclient")
 TOOLS = ("bench", "jepsen")  # that nothing of the product may import
 MODULES = sorted(
@@ -95,14 +95,9 @@ def test_no_two_test_files_have_one_name() -> None:
     assert {name for name in names if names.count(name) > 1} == set()
 
 
-def lines_with(pattern: str, *places: str) -> list[str]:
-    """The lines of the repository that match a Perl regular expression, as FILE:LINE:TEXT. `places` are git's pathspecs."""
-    if not (ROOT / ".git").exists():
-        pytest.skip("needs a clone")
-    command = ["git", "-c", f"safe.directory={ROOT}", "grep", "--untracked", "-InP", pattern, "--", *places]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert done.returncode in (0, 1), done.stderr
-    return done.stdout.splitlines()
+def test_no_test_file_is_imported() -> None:
+    """What two of them share belongs in a module beside them, or in tests/kit."""
+    assert lines_with(r"^\s*(from|import) ([\w.]+\.)?test_|^\s*from tests[\w.]* import (.*, )?test_", "*.py") == []
 
 
 def test_nothing_names_a_private_machine() -> None:

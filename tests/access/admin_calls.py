@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import grpc
+import pytest
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
@@ -77,3 +78,16 @@ class Line:
 async def line(client: Harness) -> AsyncIterator[Line]:
     async with channel(client.admin, client.credentials) as opened:
         yield Line(opened)
+
+
+async def changes(call, **fields):
+    return [one for page in await outcome_of(call.start("Changelog.Watch", once=True, **fields)) for one in page.changes]
+
+
+async def refused(call, *more):
+    """The status code of a refusal, its reason and errno, and `more` trailers."""
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await call
+    trailers = dict(caught.value.trailing_metadata())
+    assert caught.value.details()
+    return caught.value.code(), trailers["keelfs-reason"], int(trailers["keelfs-errno"]), *[trailers[name] for name in more]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import calendar
+import os
 import threading
 import time
 from http import HTTPStatus
@@ -15,6 +16,8 @@ from botocore.credentials import Credentials
 from bench.s3_server import Answer
 from tests.clouds.fake_store import Call, FakeStore
 from tests.integration.object_servers import KEY, SECRET
+
+NO_KEYS = {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": "", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
 
 
 def is_signed(method: str, url: str, headers: dict[str, str], region: str = "us-east-1") -> bool:
@@ -57,3 +60,7 @@ class StrictS3(FakeStore):
         body = self.bucket.answer("GET", source, {}, b"").body if source else body
         answer = self.bucket.answer(method, target, {} if self.flaw == "replace" else headers, body)
         return Answer(HTTPStatus(self.failures.pop(0))) if self.failures else answer
+
+
+def place(s3: StrictS3, prefix: str = "first") -> str:
+    return f"s3://bucket/{prefix}?endpoint=http://127.0.0.1:{s3.port}"

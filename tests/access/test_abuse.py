@@ -15,11 +15,10 @@ from keelfs.core.access.grant import Mode, Role
 from keelfs.core.cluster import positions
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
-from tests.access.admin_calls import line
+from tests.access.admin_calls import changes, line
 from tests.access.granted import secured
+from tests.access.neighbourhood import AS_USER, Scene
 from tests.access.samples import other_requests, requests_about, sample
-from tests.access.test_tenants import changes
-from tests.access.test_ways_out import AS_USER, Scene
 
 NUMBERS = [0, 1, 2, 3, 4, 8, 16, 32, 255, 4096, -1, *(2**power - less for power in (26, 31, 32, 57, 63, 64) for less in (0, 1))]
 NAMES = [b"", b".", b"..", b"file", b"dir", b"x" * 600, b"\xff" * 255, b"\0", b"system.posix_acl_access", b"keel.rsize"]

@@ -32,9 +32,10 @@ from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.url_limits import is_checkable
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
-from tests.access.test_presigned_urls import BLOCK, contents
+from tests.data.manual_threads import contents
 from tests.metaserver.stream_peer import ino_of
 
+BLOCK = 64 << 10
 SLICES_MAX = 16
 
 

@@ -14,13 +14,10 @@ from keelfs.core.footprint import CHANGE_INODES, GROUP
 from keelfs.core.model import Limits
 from keelfs.metaserver.lease import headroom
 from keelfs.protos import meta_pb2 as pb
-from tests.access import test_neighbours
 from tests.access.intruder import Intruder
+from tests.access.neighbourhood import MIB, Street, journal, lease, recalls
 from tests.access.samples import state
-from tests.access.test_neighbours import MIB, Street, journal, lease, recalls
 from tests.metaserver.stream_peer import ino_of
-
-street = test_neighbours.street
 
 
 async def batch(eve: Intruder, count: int = 2, size: int = 6, **last: Any) -> pb.CreateFiles:

@@ -31,6 +31,7 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
+from tests.access.token_site import live, survey
 from tests.metaserver.stream_peer import Peer, channel, ino_of
 
 
@@ -48,20 +49,11 @@ async def until(condition: Callable[[], Any]) -> None:
             await asyncio.sleep(0)
 
 
-def live(site: Site, peer: Peer) -> sessions.LiveSession:
-    return site.server.leader_state.sessions.get(peer.attached.session)
-
-
 def deliver(site: Site, peer: Peer, requests: list[pb.Request], **fields: Any) -> Stream:
     """Hand a frame to the leader within this step of the event loop."""
     session, frame = live(site, peer), pb.ClientFrame(requests=[one.SerializeToString() for one in requests], **fields)
     site.server.leader_state.streams.take(session, session.stream, frame.SerializeToString())
     return session.stream
-
-
-async def survey(site: Site) -> None:
-    state = site.server.leader_state
-    await state.tables.budgets.survey(state.supervision.fence, state.sessions)
 
 
 async def attach_many(site: Site, name: str, count: int) -> list[Peer]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,51 +18,11 @@ from keelfs.metaserver.lease.headroom import OWNERS_MAX
 from keelfs.protos import meta_pb2 as pb
 from tests.access.admin_calls import line
 from tests.access.granted import secured
-from tests.access.intruder import Intruder, intrude
-from tests.access.test_ways_out import Scene
+from tests.access.intruder import intrude
+from tests.access.neighbourhood import LEASES, MIB, Scene, Street, journal, lease, recalls
 from tests.metaserver.stream_peer import ino_of
 
-LEASES = {"leases": True, "acknowledges": True}
-MIB = 1 << 20
 HOUR_NS = 3600 * 10**9
-
-
-class Street(Scene):
-    """`hostile` is a stream of eve, and `bob` one of the tenant of /homework."""
-
-    hostile: Intruder
-    bob: Intruder
-
-    async def limit(self, ino: int, size: int) -> None:
-        await self.site.apply(ops.SetQuota(self.admin.attached.volume_id, ops.QUOTA_DIRECTORY, ino, Limits(bytes=size)))
-
-    async def assert_bob_can_write(self) -> None:
-        ino_of(await journal(self.bob, pb.Fallocate(ino=self.other.file, length=WINDOW_BYTES - CHANGE_BYTES)))
-
-
-@pytest.fixture
-async def street(tmp_path: Path) -> AsyncIterator[Street]:
-    async with secured(tmp_path) as site:
-        one = Street()
-        await one.build(site)
-        await site.grant("bob", path=b"homework")
-        async with one.eve(**LEASES) as one.hostile, intrude(site, "bob", subdir=b"homework", **LEASES) as one.bob:
-            yield one
-
-
-async def lease(*holders: Intruder, ino: int = 0) -> None:
-    for one in holders:
-        assert (await one.ask(pb.AcquireLease(ino=ino or one.attached.root, entries_max=9))).lease.ino
-
-
-async def journal(holder: Intruder, message: Any, **fields: int) -> pb.Response:
-    return await holder.ask(message, at_ns=time.time_ns(), **fields)
-
-
-async def recalls(holder: Intruder) -> list[int]:
-    await holder.ask(pb.Confirm())
-    notes, holder.notes = holder.notes, []
-    return [one.recall.ino for one in notes if one.HasField("recall")]
 
 
 # --- quota ---

@@ -9,7 +9,7 @@ from keelfs.client.attr import Attr
 from keelfs.core.entry import RENAME_EXCHANGE, RENAME_NOREPLACE
 from keelfs.protos import meta_pb2 as pb
 from tests.access.granted import secured
-from tests.access.test_ways_out import Scene
+from tests.access.neighbourhood import Scene
 from tests.metaserver.stream_peer import ino_of
 
 

@@ -53,6 +53,7 @@ from keelfs.protos.url_limits import BLOCKS_MAX, REQUESTS_MAX, URL_LIFE_S
 from tests.access.granted import Site, secured
 from tests.access.samples import mkdir
 from tests.access.strict_s3 import StrictS3, is_signed
+from tests.data.manual_threads import contents
 from tests.integration.object_servers import CREDENTIALS
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
@@ -118,11 +119,6 @@ class Scene:
         self.path, self.urls = StoreDataPath(store, MetaSliceService(meta), settings, urls=store.urls), store.urls
         self.stack.push_async_callback(self.path.close)
         return self.path.file(Attr((await meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr))
-
-
-async def contents(file: Any, offset: int = 0, size: int = 1 << 24) -> bytes:
-    found = file.read(offset, size)
-    return b"".join(found if isinstance(found, list | tuple) else await found)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from keelfs.core.access.grant import Mode
 from keelfs.protos import meta_pb2 as pb
-from tests.access.admin_calls import Failure, is_denied, line, outcome_of
+from tests.access.admin_calls import Failure, changes, is_denied, line, outcome_of
 from tests.access.granted import secured
 from tests.metaserver.stream_peer import ino_of
 
@@ -32,10 +32,6 @@ async def w(tmp_path):
         await site.grant("bob", path=b"own", quotas=True)
         async with line(site.client("bob")) as bob, line(site.admin) as admin:
             yield SimpleNamespace(site=site, peer=peer, inos=inos, file=file, bob=bob, admin=admin)
-
-
-async def changes(call, **fields):
-    return [one for page in await outcome_of(call.start("Changelog.Watch", once=True, **fields)) for one in page.changes]
 
 
 async def test_answers_about_the_outside_do_not_tell_what_exists(w):

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from typing import Any
 
 import pytest
@@ -19,7 +18,6 @@ from keelfs.metaserver.limits.throttle import Throttle
 from keelfs.metaserver.limits.watchdog import WATCHDOG, Stalled
 from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
-from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session import acknowledgements, budgets, stalls
 from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
 from keelfs.metaserver.store.memory_store import MemoryStore
@@ -29,8 +27,8 @@ from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.api import UNFINISHED
 from tests.access.granted import Site
-from tests.access.test_limits import live, survey
-from tests.access.test_token_shares import claim, site
+from tests.access.token_site import claim, live, site, survey
+from tests.kit.endless_reads import burn, make_endless
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import let_pass, until
 
@@ -39,12 +37,6 @@ __all__ = ["site"]
 
 def pairs(store: MemoryStore) -> list[tuple[bytes, bytes]]:
     return [pair for first in range(1, 255) for pair in store.scan(bytes([first]))]
-
-
-def burn(seconds: float) -> None:
-    until_s = time.thread_time() + seconds
-    while time.thread_time() < until_s:
-        pass
 
 
 def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkDir]:
@@ -58,21 +50,6 @@ def make_costly(monkeypatch: pytest.MonkeyPatch, seconds: float) -> list[ops.MkD
 
     monkeypatch.setitem(machine.OPS, ops.MkDir, real._replace(apply=slowly))
     return applied
-
-
-def make_endless(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """A readlink never ends. Returns the list of the sessions that have sent one."""
-    real, tried = Queries.answer, []
-
-    def answer(self: Queries, session: Any, stream: Any, request: pb.Request, kind: str) -> None:
-        if kind == "readlink":
-            tried.append(session.id)
-            burn(60)
-        real(self, session, stream, request, kind)
-
-    monkeypatch.setattr(Queries, "answer", answer)
-    monkeypatch.setattr(watchdog, "STALL_S", 0.2)
-    return tried
 
 
 def test_one_freeze_is_forgiven_and_a_second_costs_the_caches_for_a_while() -> None:

@@ -7,9 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-from collections.abc import AsyncIterator
 from functools import partial
-from pathlib import Path
 
 import pytest
 from hpack import Encoder
@@ -25,32 +23,12 @@ from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.tls.contexts import TlsFiles, contexts_of
-from tests.access.granted import Site, secured
-from tests.access.samples import mkdir
-from tests.access.test_limits import live, survey
-from tests.access.test_tokens import LIMIT, signed
-from tests.metaserver.stream_peer import Peer, ino_of
+from tests.access.granted import Site
+from tests.access.token_site import claim, live, site, survey
+from tests.metaserver.stream_peer import ino_of
 from tests.waiting import until
 
-
-@pytest.fixture
-async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
-    monkeypatch.setattr(budgets, "SURVEY_S", 1000)  # the tests call it
-    async with secured(tmp_path, sessions_max=32) as made:
-        await made.admin.make_volume()
-        admin = await made.admin.peer()
-        for name in (b"a", b"b"):
-            await mkdir(admin, name)
-        await made.grant("team")
-        yield made
-
-
-async def claim(site: Site, path: str, label: str = "node", **attach: object) -> Peer:
-    """As the Kubernetes driver mounts one."""
-    client = site.client("team")
-    return await client.peer(
-        subdir=path.encode(), token=signed(site.certs, label=label, limit=LIMIT | {"path": path}), **attach
-    )
+__all__ = ["site"]  # a fixture
 
 
 async def take_all(site: Site, path: str, labels: list[str]) -> int:

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import jwt
 import pytest
 
 from keelfs.base.errors import ClientError
@@ -33,25 +32,12 @@ from keelfs.protos.framing import TOKEN_BYTES_MAX
 from keelfs.protos.lease_times import LEASE_S
 from keelfs.tls.certificates import make_client, make_missing
 from tests.access.granted import Site, secured
+from tests.access.token_site import LIMIT, signed
 from tests.logs import capture_logs
 from tests.metaserver.stream_peer import Peer, ino_of
 from tests.waiting import until
 
-LIMIT = {"name": "team", "role": "mount", "volume": "vol", "path": "team"}
 GARBAGE = (None, True, -1, 10**400, 1.5, float("nan"), "", "\ud800", "a/b", [], [[]], [7], ["AAAA"], {}, {"a": {}})
-
-
-def signed(certs: Path, issuer: str = "team", *, key: str = "", header: Any = None, **claims: Any) -> str:
-    der = ssl.PEM_cert_to_DER_cert((certs / f"{issuer}.crt").read_text())
-    head = {"alg": "ES256", "typ": "keelfs+jwt", "x5c": [base64.b64encode(der).decode()]} | (header or {})
-    body = {"aud": "keelfs", "nbf": int(time.time()), "exp": int(time.time()) + 600, "label": "job", "limit": LIMIT} | claims
-    data = b".".join(jwt.utils.base64url_encode(json.dumps(part).encode()) for part in (head, body))
-    if head["alg"] in ("none", "HS256"):
-        signature = jwt.get_algorithm_by_name(head["alg"]).sign(data, der)
-    else:
-        algorithm = jwt.get_algorithm_by_name("ES256")
-        signature = algorithm.sign(data, algorithm.prepare_key((certs / f"{key or issuer}.key").read_bytes()))
-    return (data + b"." + jwt.utils.base64url_encode(signature)).decode()
 
 
 class Holder:

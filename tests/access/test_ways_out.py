@@ -18,38 +18,12 @@ from keelfs.core import keys, reads
 from keelfs.core.access.grant import Mode
 from keelfs.core.entry import SetAttrValid
 from keelfs.protos import meta_pb2 as pb
-from tests.access.granted import Site, secured
-from tests.access.intruder import Intruder, intrude
+from tests.access.granted import secured
+from tests.access.intruder import Intruder
+from tests.access.neighbourhood import AS_USER, Scene
 from tests.access.samples import MISSING, SECRET, Sample, mkdir, other_requests, requests_about, sample, state, write
-from tests.metaserver.stream_peer import Peer, ino_of
+from tests.metaserver.stream_peer import ino_of
 from tests.waiting import until
-
-AS_USER: dict[str, Any] = {"users": (1000,), "groups": (100,), "squash": True}
-
-
-class Scene:
-    """eve has a grant for /home, which is `own`. /homework, which is `other`, is not hers."""
-
-    site: Site
-    admin: Peer
-    own: Sample
-    other: Sample
-
-    async def build(self, site: Site, trash_days: int = 1) -> Scene:
-        await site.admin.make_volume(trash_days=trash_days)
-        self.site, self.admin = site, await site.admin.peer()
-        self.own, self.other = await sample(self.admin, b"home"), await sample(self.admin, b"homework")
-        await site.grant("eve", path=b"home")
-        return self
-
-    def eve(self, **attach: Any) -> Any:
-        return intrude(self.site, "eve", **{"subdir": b"home"} | attach)
-
-    async def move(self, parent: int, name: bytes, parent2: int, name2: bytes) -> None:
-        ino_of(await self.admin.change(rename=pb.Rename(parent=parent, name=name, parent2=parent2, name2=name2)))
-
-    async def chmod(self, ino: int, mode: int) -> None:
-        ino_of(await self.admin.change(setattr=pb.SetAttr(ino=ino, valid=SetAttrValid.MODE, mode=mode)))
 
 
 @pytest.fixture

@@ -13,8 +13,7 @@ from keelfs.admin_client import client_for
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.tls.certificates import make_client
-from tests.cluster import keelfs
-from tests.keelfs.test_cli_grant import authority_in
+from tests.cluster import authority_in, keelfs
 
 
 def test_a_missing_role_is_a_refusal_and_no_outage(cluster, tmp_path):

@@ -28,8 +28,8 @@ from keelfs.protos import activity_pb2 as pb
 from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, Process
 from tests.keelfs.fake_admin import FakeCluster, admin_of
+from tests.kit.operating_docs import documented as json_keys
 from tests.many_sessions import many_sessions
-from tests.test_docs_operating import documented as json_keys
 from tests.waiting import wait_for
 
 HOSTILE = "\x1b[2J\n[bold]名前" * 20

@@ -15,13 +15,12 @@ import pytest
 import keelfs
 from keelfs.api.client import Client
 from keelfs.tls.certificates import make_client
-from tests.access.strict_s3 import StrictS3
-from tests.cluster import Cluster
-from tests.fuse.test_fuse_grants import Team, error_of
+from tests.access.strict_s3 import NO_KEYS, StrictS3, place
+from tests.cluster import Cluster, authority_in
 from tests.fuse.users import ALICE, User, as_user
 from tests.integration.object_servers import CREDENTIALS
-from tests.integration.test_presigned_mounts import NO_KEYS, place
-from tests.keelfs.test_cli_grant import authority_in
+from tests.kit.outcomes import errno_of
+from tests.kit.team import Team
 from tests.waiting import wait_for
 
 DATA = random.Random(2).randbytes(5 << 20)
@@ -54,7 +53,7 @@ def test_an_ordinary_user_without_a_home_needs_only_a_url(cluster: Cluster) -> N
             volume.write_text("new/file", volume.read_text("old"))
             volume.clone("new", "copy")
             said: list[object] = [volume.url, volume.path_of(f"{team.url}/new/file"), volume.path_of(f"{team.url}2")]
-            return [*said, volume.quota().files, error_of(lambda: volume.write_text("old", ""))]
+            return [*said, volume.quota().files, errno_of(lambda: volume.write_text("old", ""))]
 
     keelfs.Volume(team.url).close()  # the user may not be able to read this checkout
     shutil.chown(cluster.home / "objects", ALICE.uid)
@@ -81,9 +80,9 @@ def test_a_grant_for_one_user_with_quotas(cluster: Cluster) -> None:
         assert volume.stat("d/file")[4:7] == (7, 8, 3)
         volume.set_quota("d", inodes=5)
         refused = (lambda: volume.set_quota("/", inodes=5), lambda: volume.listdir("private"), lambda: volume.stat("private/x"))
-        assert [error_of(one) for one in (*refused, volume.watch)] == [errno.EACCES] * 4
+        assert [errno_of(one) for one in (*refused, volume.watch)] == [errno.EACCES] * 4
         cluster.keelfs("grant", "revoke", team.name, team.url)
-        wait_for(lambda: error_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
+        wait_for(lambda: errno_of(lambda: volume.read_bytes("old")) == errno.EACCES, "the revocation")
 
 
 def test_a_team_watches_its_directory(cluster: Cluster) -> None:
@@ -100,10 +99,10 @@ def test_an_append_only_token(cluster: Cluster) -> None:
         with volume.open("old", "a") as file:
             file.write("new\n")
         refused = (lambda: volume.write_text("old", ""), lambda: volume.remove("old"), lambda: unnamed.publish("old"))
-        assert [error_of(one) for one in refused] == [errno.EPERM] * 3
+        assert [errno_of(one) for one in refused] == [errno.EPERM] * 3
         assert (volume.listdir(), volume.read_text("old")) == (["old"], "old\nnew\n")
         assert not was_refused(team)
-        assert error_of(volume.watch) == errno.EACCES
+        assert errno_of(volume.watch) == errno.EACCES
 
 
 def test_an_encrypted_volume_with_presigned_urls_in_a_cache_group(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -149,7 +148,7 @@ def test_a_mirror(home: Path) -> None:
         source.start()
         mirror = stack.enter_context(source.mirror("mirror"))
         mirror.server.start()
-        wait_for(lambda: not error_of(lambda: keelfs.Volume(mirror.url).close()), "the mirror to have the volume")
+        wait_for(lambda: not errno_of(lambda: keelfs.Volume(mirror.url).close()), "the mirror to have the volume")
         with keelfs.Volume(mirror.url, consistency="strong") as near, keelfs.Volume(source.url) as far:
             near.write_bytes("file", DATA)
             assert far.read_bytes("file") == DATA

@@ -14,7 +14,6 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 from core_world import SECOND, DictTxn, World
-from test_core_snapshot_machine import Run
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads, volumes
@@ -31,6 +30,7 @@ from keelfs.core.write_buffer import RecordingBuffer
 from keelfs.metaserver.groups.departure import Departure, MoveSource, StepAnswer, Unanswered
 from keelfs.metaserver.replica import slices_in_use
 from keelfs.raft.errors import OutcomeUnknown
+from tests.core.snapshot_run import Run
 
 Step = e.ReceiveVolume | e.RaiseNumbers
 

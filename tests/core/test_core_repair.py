@@ -7,8 +7,6 @@ import errno
 import pytest
 from core_world import World
 from staged_clone import StagedClone
-from test_core_invariants import DAMAGE
-from test_core_invariants import world as damaged_world
 
 from keelfs.core import codec, invariants, keys, machine, reads
 from keelfs.core import entry as e
@@ -22,6 +20,8 @@ from keelfs.core.repair.planned_changes import PlannedChanges
 from keelfs.core.repair.steps import steps
 from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2
+from tests.core.invariant_damage import DAMAGE
+from tests.core.invariant_damage import world as damaged_world
 
 
 def world() -> World:

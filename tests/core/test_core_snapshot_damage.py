@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from test_core_snapshot_machine import Run
 
 from keelfs.core import codec, invariants, keys
 from keelfs.core import entry as e
@@ -12,6 +11,7 @@ from keelfs.core.model import KeyChange
 from keelfs.core.repair import plan, steps
 from keelfs.core.snapshots import catalog, history
 from keelfs.metaserver.replica import slices_in_use
+from tests.core.snapshot_run import Run
 
 DERIVED = keys.SNAPSHOT_NAME + keys.SNAPSHOT_AGE + keys.SNAPSHOT_HEAD + keys.SNAPSHOT_SPACE + keys.CHANGED
 OTHERS = DERIVED + keys.SNAPSHOT + keys.HISTORY

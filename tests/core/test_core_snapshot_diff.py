@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import pytest
 from core_world import World
-from test_core_snapshot_machine import Copy, Run, copy_of
 
 from keelfs.client.snapshot_diff import DiffEntry, diff
 from keelfs.core import entry as e
@@ -25,6 +24,7 @@ from keelfs.metaserver.access.subtree import Subtree
 from keelfs.metaserver.serving import snapshot_changes
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from tests.core.snapshot_run import Copy, Run, copy_of
 
 
 @dataclass

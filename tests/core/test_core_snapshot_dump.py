@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from test_core_snapshot_machine import Run
 
 from keelfs.core import entry as e
 from keelfs.core import paging, reads
 from keelfs.core.snapshots.catalog import Scope
 from keelfs.metaserver.replica import dumper, tree_dump
 from keelfs.metaserver.store.lmdb_store import LmdbStore
+from tests.core.snapshot_run import Run
 
 
 @pytest.mark.parametrize("seed", [1, *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30)]])

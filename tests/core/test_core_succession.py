@@ -9,12 +9,12 @@ import pytest
 from core_world import World
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_core_mirror import NUMBERS, Copy, Source, change
 
 from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads
 from keelfs.core.cluster import forks, succession
 from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
+from tests.core.mirrored_core import NUMBERS, Copy, Source, change
 
 FENCE = e.Fence(1, "new", "there:1", 7, b"d" * 16)
 

@@ -14,7 +14,6 @@ from dump_and_load import check_reload
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
-from test_core_invariants import DAMAGE, world
 
 from keelfs.core import codec, invariants, keys, reads
 from keelfs.core import entry as e
@@ -25,6 +24,7 @@ from keelfs.core.model import Ino, Inode, Limits
 from keelfs.core.repair.plan import plan
 from keelfs.core.space import budgets
 from keelfs.core.tree import trash
+from tests.core.invariant_damage import DAMAGE, world
 
 NAMES = st.sampled_from([b"a", b"b", b"c"])
 PATHS = st.lists(NAMES, max_size=2).map(b"/".join)

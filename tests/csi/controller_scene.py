@@ -5,11 +5,12 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 from typing import Any, Final
 
 import grpc
+from grpc import StatusCode as Code
 
 from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.client.attr import Attr, AttrFields
@@ -157,3 +158,12 @@ async def scene_in(directory: Path) -> AsyncIterator[Scene]:
         await scene.mkdir("k8s")
         await site.grant("csi", path=b"k8s", quotas=True, snapshots=True)
         yield scene
+
+
+async def outcome(call: Awaitable[Any]) -> Code:
+    try:
+        await call
+    except grpc.aio.AioRpcError as error:
+        assert "PRIVATE KEY" not in (error.details() or "")  # noqa: PT017
+        return error.code()
+    return Code.OK

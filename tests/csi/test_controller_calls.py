@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import os
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -24,7 +24,7 @@ from keelfs.csi.controller.tree import ControllerTree
 from keelfs.csi.serving import Mode
 from keelfs.protos import csi_pb2 as csi
 from keelfs.protos import csi_pb2_grpc
-from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, reading, scene_in, source
+from tests.csi.controller_scene import MIB, OWN_VOLUME, Scene, capability, outcome, reading, scene_in, source
 from tests.waiting import until
 
 VOLUME, SNAPSHOT = "vol/k8s:pvc-a", "vol/k8s@snapshot-a"
@@ -40,15 +40,6 @@ async def scene(home: Path) -> AsyncIterator[Scene]:
         assert not await made.fill("k8s/pvc-a/file", 8192)
         await made.call("CreateSnapshot", name="snapshot-a", source_volume_id=VOLUME)
         yield made
-
-
-async def outcome(call: Awaitable[Any]) -> Code:
-    try:
-        await call
-    except grpc.aio.AioRpcError as error:
-        assert "PRIVATE KEY" not in (error.details() or "")  # noqa: PT017
-        return error.code()
-    return Code.OK
 
 
 async def test_the_driver_says_what_it_is_and_offers(scene: Scene) -> None:

@@ -15,8 +15,7 @@ from keelfs.core.ops import snapshot as snapshot_ops
 from keelfs.csi.controller import listing
 from keelfs.protos import admin_pb2
 from keelfs.protos import csi_pb2 as csi
-from tests.csi.controller_scene import MIB, Scene, scene_in, source
-from tests.csi.test_controller_calls import outcome
+from tests.csi.controller_scene import MIB, Scene, outcome, scene_in, source
 from tests.kubernetes.stand_ins.objects import SECRET_OF_CONTENT
 from tests.kubernetes.stand_ins.snapshotter import NOT_FINAL
 

@@ -102,3 +102,8 @@ async def pump(work: Coroutine[Any, Any, T] | asyncio.Future[T], threads: Manual
         idle += 1
         assert idle < 10_000, "nothing goes on any more"
     return task.result()
+
+
+async def contents(file: Any, offset: int = 0, size: int = 1 << 24) -> bytes:
+    found = file.read(offset, size)
+    return b"".join(found if isinstance(found, list | tuple) else await found)

@@ -6,9 +6,9 @@ import asyncio
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_writer import BLOCK, World
 
 from keelfs.objects.slices import CHUNK_BYTES
+from tests.data.writing_mount import BLOCK, World
 
 STEP = BLOCK // 4
 START = CHUNK_BYTES - 20 * STEP  # a chunk ends in the middle

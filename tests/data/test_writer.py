@@ -8,37 +8,16 @@ from typing import Any
 
 import pytest
 from local_slices import INO
-from manual_mount import ManualMount
 from manual_threads import read
 
 from keelfs.base import buffers
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
-from keelfs.client.blocks.settings import DataSettings, StoreLimits
-from keelfs.objects.block import SEGMENT_BYTES
+from keelfs.client.blocks.settings import StoreLimits
 from keelfs.objects.codec import Codec
 from keelfs.objects.object_store import ObjectDenied, ObjectStoreError, ObjectStoreFull
 from keelfs.objects.slices import CHUNK_BYTES
-
-BLOCK = SEGMENT_BYTES
-
-
-class World(ManualMount):
-    def __init__(self, **settings: Any) -> None:
-        settings = {"inline_bytes": 512, "buffer_bytes": 60 * BLOCK, **settings}
-        super().__init__(DataSettings("vol", block_bytes=BLOCK, **settings), now_ns=lambda: 5)
-
-    async def settle(self) -> None:
-        """Let everything go on that can, but run no job."""
-        for _ in range(20):
-            await asyncio.sleep(0)
-
-    async def upload(self, count: int) -> None:
-        """Run jobs until the store has so many objects."""
-        await self.settle()
-        while len(self.store.objects) < count:
-            self.threads.step()
-            await self.settle()
+from tests.data.writing_mount import BLOCK, World
 
 
 async def test_small_data_travels_in_the_commit() -> None:

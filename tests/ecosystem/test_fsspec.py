@@ -27,8 +27,7 @@ from keelfs.client.files.namespace import Namespace
 from keelfs.config.settings import settings
 from keelfs.fsspec.tensors import safe_open
 from keelfs.tls.certificates import make_client
-from tests.cluster import keelfs
-from tests.keelfs.test_cli_grant import authority_in
+from tests.cluster import authority_in, keelfs
 from tests.waiting import DEADLINE_S, wait_for
 
 _numbers = itertools.count()

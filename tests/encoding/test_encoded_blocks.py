@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import struct
-from itertools import pairwise
 
 import lz4.block
 import pytest
@@ -21,6 +20,7 @@ from keelfs.objects.compression import Compression, decompress
 from keelfs.objects.copying import CopyOutcome, copy_block
 from keelfs.objects.inventory import Inventory
 from tests.contracts.memory_store import MemoryStore
+from tests.encoding.tampering import with_checksums
 
 KEY = bytes(range(32))
 NOISE = random.Random(1).randbytes(3 * SEGMENT_BYTES)
@@ -36,21 +36,6 @@ def id_of(payload: bytes) -> BlockId:
 
 def stored(payload: bytes, method: Compression = Compression.NONE, key: bytes | None = KEY, **other: object) -> bytes:
     return bytes(block.encode(payload, id_of(payload)._replace(**other), method, key))  # type: ignore[arg-type]
-
-
-def with_checksums(data: bytes | bytearray, wanted: BlockId) -> bytes:
-    """An encrypted object as an attacker leaves it: with the wanted identity, and all checksums right."""
-    count, length = block.segment_count(wanted.size), block.trailer_bytes_max(wanted.size)
-    body, trailer = bytes(data[:-length]), bytearray(data[-length:])
-    starts = [0]
-    for one in struct.unpack_from(f"<{count}I", trailer, 4 * count):
-        starts.append(starts[-1] + one)
-    struct.pack_into(f"<{count}I", trailer, 0, *(crc32c(body[start:end]) for start, end in pairwise(starts)))
-    identity = slice(-block.FOOTER.size - block.IDENTITY.size, -block.FOOTER.size)
-    trailer[identity] = bytes(block.encode(bytes(wanted.size), wanted))[identity]
-    trailer[-4:] = crc32c(bytes(trailer[:-4])).to_bytes(4, "little")
-    block.check(body + trailer, wanted)  # so only the key can tell
-    return body + trailer
 
 
 @every_kind

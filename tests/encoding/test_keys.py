@@ -37,28 +37,10 @@ from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import keelfs
+from tests.kit.keyrings import changed, keyring_of
 from tests.metaserver.stream_peer import ino_of, serving
 
 OLD, NEW = b"o" * 32, b"n" * 32
-
-
-def source_of(*keys: bytes) -> KeySource:
-    return KeySource(text="\n".join(key.hex() for key in keys).encode())
-
-
-def changed(
-    settings: dict[str, Any], keys: list[bytes], next_slice: int = 0, names: ObjectNames | None = None
-) -> dict[str, Any]:
-    """The settings after `keelfs volume key`. With `next_slice`, a data key is added."""
-    old = VolumeSettings.parse(json.dumps(settings)).encryption or Encryption()
-    new = old.rotated(keys, "", (names or ObjectNames("v", uuid=settings["uuid"])) if next_slice else None)
-    return settings | encoding.changed(settings, {"encryption": new.describe()}, next_slice)
-
-
-def keyring_of(settings: dict[str, Any], *keys: bytes) -> Keyring:
-    keyring = Keyring(VolumeSettings.parse(json.dumps(settings)), source_of(*keys) if keys else None)
-    keyring.unlock()
-    return keyring
 
 
 def test_a_file_a_command_and_the_environment_give_the_same_keys(tmp_path: Path) -> None:

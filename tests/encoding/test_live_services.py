@@ -15,8 +15,8 @@ import pytest
 
 from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, keelfs
-from tests.encoding.test_live_volumes import MARKER, any_has, marked
 from tests.integration.object_servers import CREDENTIALS, free_port
+from tests.kit.plaintext import MARKER, any_has, marked
 from tests.kubernetes.harness.programs import CACHE
 from tests.takeover.held import Held
 from tests.waiting import wait_for

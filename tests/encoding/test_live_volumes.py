@@ -8,7 +8,6 @@ import io
 import itertools
 import json
 import os
-import random
 import resource
 import signal
 from collections.abc import Iterator
@@ -23,32 +22,13 @@ from keelfs.objects.stores import open_store
 from keelfs.protos import dump_frames
 from tests.access.strict_s3 import StrictS3
 from tests.cluster import Cluster, Process
-from tests.encoding.test_encoded_blocks import with_checksums
+from tests.encoding.tampering import with_checksums
 from tests.integration.object_servers import CREDENTIALS
+from tests.kit.plaintext import MARKER, any_has, marked
 from tests.takeover.held import Held, children
 from tests.waiting import wait_for
 
-MARKER = b"marker-7f3a9c1e-plaintext"
 MIB = 1 << 20
-
-
-def marked(size: int) -> bytes:
-    """Compression leaves the marker as it is: the rest is noise."""
-    noise = random.Random(size)
-    return b"".join(MARKER + noise.randbytes(1000) for _ in range(size // 1000 + 1))[:size]
-
-
-def any_has(top: Path, wanted: bytes) -> bool:
-    """Whether a file below `top` has these bytes. Skips holes: the takeover records and the state are sparse."""
-    for path in [top] if top.is_file() else [Path(folder, name) for folder, _, names in os.walk(top) for name in names]:
-        with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # a socket, removed, or no more data
-            end = 0
-            while True:
-                start = file.seek(end, os.SEEK_DATA)
-                end = file.seek(start, os.SEEK_HOLE)
-                if wanted in os.pread(file.fileno(), end - start, start):
-                    return True
-    return False
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ import pytest
 from keelfs.admin.fsck.run import FsckOptions
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import codec, keys
+from tests.fsck.object_damage import flip, fsck, path_of
 from tests.fsck.scene import Editor, Scene, build
-from tests.fsck.test_fsck_objects import flip, fsck, path_of
 from tests.integration.object_servers import Bucket
 
 

@@ -4,43 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import random
-import shutil
-from collections.abc import Callable, Iterator
-from pathlib import Path
 
 import pytest
 
-from keelfs.admin.fsck.findings import Findings
-from keelfs.admin.fsck.run import FsckOptions, run
 from keelfs.admin.fsck.source import StoppedNode
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import invariants
-from keelfs.core.errors import CorruptState
+from tests.fsck.checking import edit, fsck, silent
 from tests.fsck.corruptions import ALL, Corruption
-from tests.fsck.scene import Editor, Gone, Scene, build, contents
+from tests.fsck.scene import Scene, contents
 
 LOST = "lost+found/"
-
-
-@pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory) -> Scene:
-    return build(tmp_path_factory.mktemp("scene"))
-
-
-@pytest.fixture
-def scene(original: Scene, tmp_path: Path) -> Scene:
-    """A copy of the node for one test; the objects are shared and not changed."""
-    shutil.copytree(original.data, tmp_path / "meta")
-    return original._replace(data=tmp_path / "meta")
-
-
-@contextlib.contextmanager
-def silent(_: str) -> Iterator[Callable[[int, int], None]]:
-    yield lambda count, size: None
-
-
-def fsck(node: StoppedNode, **options: bool) -> Findings:
-    return run(node, FsckOptions(**options), silent, lambda text: None)  # type: ignore[arg-type]
 
 
 def held(scene: Scene, node: StoppedNode) -> dict[str, tuple[int, object]]:
@@ -55,13 +29,6 @@ def before(original: Scene) -> dict[str, tuple[int, object]]:
         assert (clean := fsck(node, deep=True)).exit_code == FsckExitCode.OK, clean
         assert (clean.objects, clean.strays) == (9, 0)
         return held(original, node)
-
-
-def edit(scene: Scene, *corruptions: Corruption) -> None:
-    with contextlib.closing(Editor(scene)) as editor:
-        for one in corruptions:
-            with contextlib.suppress(*((Gone, CorruptState) if len(corruptions) > 1 else ())):  # another one was there first
-                one.edit(editor)
 
 
 def require_nothing_lost(before: dict[str, tuple[int, object]], after: dict[str, tuple[int, object]], one: Corruption) -> None:

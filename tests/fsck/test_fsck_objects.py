@@ -22,32 +22,17 @@ from keelfs.core import codec, keys
 from keelfs.core.cluster import mirror
 from keelfs.objects import block
 from keelfs.objects.foreign import reference
-from keelfs.objects.layout import ObjectNames, object_key, object_keys
+from keelfs.objects.layout import ObjectNames, object_key
 from keelfs.objects.object_store import ObjectStoreError
 from keelfs.objects.volume_settings import VolumeSettings
-from tests.fsck.scene import BIG, BLOCK, Editor, Scene, build
-from tests.fsck.test_fsck_corruptions import silent
+from tests.fsck.checking import silent
+from tests.fsck.object_damage import flip, fsck, path_of
+from tests.fsck.scene import BLOCK, Editor, Scene, build
 
 
 @pytest.fixture
 def scene(tmp_path: Path) -> Scene:
     return build(tmp_path)
-
-
-def fsck(scene: Scene, options: FsckOptions) -> Findings:
-    with contextlib.closing(StoppedNode(scene.data)) as node:
-        return run(node, options, silent, lambda text: None)
-
-
-def path_of(scene: Scene, index: int, path: str = "e/x/y/deep") -> Path:
-    """Where block `index` of a file's slice lies."""
-    return scene.objects / object_keys("vol", scene.slice[path], len(BIG), BLOCK)[index]
-
-
-def flip(path: Path, at: int) -> None:
-    data = bytearray(path.read_bytes())
-    data[at] ^= 1
-    path.write_bytes(data)
 
 
 FAULTS: dict[str, tuple[str, bool, Callable[[Path], object]]] = {

@@ -19,24 +19,24 @@ from keelfs.core.invariants import State, Violation, violations
 from keelfs.core.invariants.sorting import Sorted
 from keelfs.core.invariants.workspace import Workspace
 from keelfs.metaserver.store.layered import LayeredStore
+from tests.fsck.checking import edit
 from tests.fsck.corruptions import ALL
 from tests.fsck.scene import Scene
-from tests.fsck.test_fsck_corruptions import edit, original, scene  # noqa: F401
 
 
-def found_in(scene: Scene, workspace: Workspace) -> list[Violation]:  # noqa: F811
+def found_in(scene: Scene, workspace: Workspace) -> list[Violation]:
     with contextlib.closing(LayeredStore.open(scene.data / "state", create=False)) as store:
         return sorted(violations(State(store, workspace)))
 
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("name", ALL)
-def test_parts_of_one_or_three_keys_find_the_same(scene: Scene, name: str) -> None:  # noqa: F811
+def test_parts_of_one_or_three_keys_find_the_same(scene: Scene, name: str) -> None:
     edit(scene, ALL[name])
     assert found_in(scene, Workspace(1)) == found_in(scene, Workspace(3)) == found_in(scene, Workspace()) != []
 
 
-def test_several_processes_find_the_same(scene: Scene) -> None:  # noqa: F811
+def test_several_processes_find_the_same(scene: Scene) -> None:
     edit(scene, *list(ALL.values())[::3])
     assert found_in(scene, TemporaryFiles(Processes(3), 8)) == found_in(scene, Workspace()) != []
 

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shutil
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,24 +14,13 @@ from keelfs.base.exit_codes import FsckExitCode
 from keelfs.core import quarantine, reads
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, meta_pb2
+from tests.fsck.checking import edit, fsck, silent
 from tests.fsck.corruptions import ALL
-from tests.fsck.scene import Scene, build
-from tests.fsck.test_fsck_corruptions import edit, fsck, silent
+from tests.fsck.scene import Scene
 from tests.metaserver.stream_peer import Harness, Peer, serving
 
 ANSWER_S = 20
 SEGMENT_BYTES = 4 << 20  # each opening of the log reads its whole last segment
-
-
-@pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory) -> Scene:
-    return build(tmp_path_factory.mktemp("scene"))
-
-
-@pytest.fixture
-def scene(original: Scene, tmp_path: Path) -> Scene:
-    shutil.copytree(original.data, tmp_path / "meta")
-    return original._replace(data=tmp_path / "meta")
 
 
 def questions(scene: Scene) -> Iterator[dict[str, Any]]:

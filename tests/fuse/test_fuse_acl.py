@@ -20,7 +20,7 @@ import pytest
 from tests.acl_text import ACCESS, DEFAULT, to_bytes, to_text
 from tests.cluster import Cluster
 from tests.fuse.acl_cases import CASES, LISTS, Case, ask_as, has_lists, rights
-from tests.fuse.test_fuse_programs import needs, sh
+from tests.fuse.shell import needs, sh
 from tests.fuse.users import BOB, USERS, as_user
 
 GROUPS = sorted({case.name.split()[0] for case in CASES})

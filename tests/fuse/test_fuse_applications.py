@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster
-from tests.fuse.test_fuse_programs import needs, sh
+from tests.fuse.shell import needs, sh
 from tests.waiting import wait_for
 
 

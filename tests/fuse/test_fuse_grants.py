@@ -12,44 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.cli.mount_helper import translate
 from keelfs.config.target import is_path
 from keelfs.core.model import CHUNK_SLICES_MAX
 from keelfs.tls.certificates import make_client
-from tests.cluster import DURABILITY, Cluster, keelfs
+from tests.cluster import DURABILITY, Cluster, authority_in, keelfs
 from tests.fuse.file_calls import name_file
 from tests.fuse.users import User, refusal_to
-from tests.keelfs.test_cli_grant import authority_in
+from tests.kit.outcomes import errno_of
+from tests.kit.team import Team
 from tests.waiting import wait_for
-
-
-class Team:
-    """`whole` is its directory on the administrator's mount."""
-
-    def __init__(self, cluster: Cluster, name: str, *terms: object) -> None:
-        self.cluster, self.name = cluster, name
-        self.url, self.whole, self.token = f"{cluster.url}/{name}", cluster.mountpoint / name, cluster.home / f"{name}.token"
-        self.whole.mkdir()
-        self.whole.chmod(0o777)
-        (self.whole / "old").write_text("old\n")
-        self.grant(*terms)
-        self.said = self.renew()
-
-    def grant(self, *terms: object) -> None:
-        keelfs("grant", "add", self.name, self.url, *terms)
-
-    def renew(self, *options: object) -> str:
-        return keelfs("token", "create", self.url, "--grant", self.name, "--out", self.token, *options).stderr
-
-    def mount(self, suffix: str = "") -> Path:
-        return self.cluster.mount(self.name + suffix, *translate(f"token_file={self.token}").arguments, url=self.url)
-
-    def was_honest(self) -> None:
-        """Unmount. The server logs the first refusals of each name."""
-        self.cluster.unmount(self.name)
-        assert not [one for one in self.cluster.log("n1").splitlines() if "access denied" in one and f"{self.name}/" in one]
-        complaints = [one for one in self.cluster.log(self.name).splitlines() if "[warning" in one or "[error" in one]
-        assert not [one for one in complaints if "metadata service is lost" not in one]
 
 
 @pytest.fixture(scope="module")
@@ -58,14 +29,6 @@ def cluster(module_home: Path) -> Iterator[Cluster]:
         running.start("--trash-days", 1)
         running.mount("mnt")
         yield running
-
-
-def error_of(act: Callable[[], object]) -> int | None:
-    try:
-        act()
-    except OSError as error:
-        return error.errno
-    return 0
 
 
 def shell(script: str, directory: Path) -> None:
@@ -94,7 +57,7 @@ def test_a_squash_grant_maps_everybody(cluster: Cluster) -> None:
     shell("cat group/file; echo more >> group/file; mkdir own; cd own; seq 9000 > a; chgrp 200 a; cp -p a b; ln b c", top)
     shell("chmod 4755 a; truncate -s 5 a; mv c d; rm b; sync .", top / "own")
     assert (cluster.holder(top / "own") is not None) == (DURABILITY == "async")
-    assert error_of(lambda: os.chown(top / "own/a", 0, 0)) == errno.EPERM
+    assert errno_of(lambda: os.chown(top / "own/a", 0, 0)) == errno.EPERM
     assert refusal_to(User(7, 7), (top / "own/new").touch) == 0
     found = {path.name: (path.stat().st_uid, path.stat().st_gid) for path in (team.whole / "own").iterdir()}
     assert found == {"a": (1000, 200), "d": (1000, 200), "new": (1000, 100)}
@@ -108,7 +71,7 @@ def test_only_listed_users_make_changes(cluster: Cluster) -> None:
     assert refusal_to(User(1001, 100), lambda: shell("mkdir d; seq 9000 > d/a; cp -a d e; echo > e/a; rm -r d", top)) == 0
     assert (team.whole / "e/a").stat().st_uid == 1001
     for act in ((top / "new").mkdir, (top / "e/a").unlink, lambda: os.chown(top / "e/a", 1001, 100)):
-        assert error_of(act) == errno.EACCES
+        assert errno_of(act) == errno.EACCES
     team.was_honest()
 
 
@@ -121,13 +84,13 @@ def test_an_append_only_grant_adds_and_changes_nothing(cluster: Cluster) -> None
         shell("echo more >> old", mount)
     old = top / "old"
     for act in (old.unlink, lambda: old.rename(top / "moved"), lambda: os.truncate(old, 0), lambda: old.chmod(0o644)):
-        assert error_of(act) == errno.EPERM
+        assert errno_of(act) == errno.EPERM
     for flags in (os.O_RDWR, os.O_WRONLY | os.O_APPEND | os.O_TRUNC):
         with pytest.raises(PermissionError, match="not permitted"):
             os.open(old, flags)
     with (top / "new").open("wb", buffering=0) as file:
         file.write(b"buffered")
-        assert error_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == error_of(lambda: file.truncate(1)) == errno.EPERM
+        assert errno_of(lambda: os.pwrite(file.fileno(), b"x", 0)) == errno_of(lambda: file.truncate(1)) == errno.EPERM
     assert [(team.whole / name).read_text() for name in ("old", "new")] == ["old\n" + "more\n" * 3, "buffered"]
     team.was_honest()
 
@@ -176,10 +139,10 @@ def loses_and_regains(team: Team, top: Path, take: Callable[[], object], give: C
         assert os.pread(fd, 9, 0) == b"old\n"
         take()
         for act in (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(fd, 9, 0), lambda: os.write(fd, b"x")):
-            wait_for(lambda act=act: error_of(act) == errno.EACCES, "EACCES")
+            wait_for(lambda act=act: errno_of(act) == errno.EACCES, "EACCES")
         assert why in team.cluster.log(team.name)
         give()
-        wait_for(lambda: not error_of((top / "new").touch), "access")
+        wait_for(lambda: not errno_of((top / "new").touch), "access")
         assert os.pread(fd, 9, 0) == b"old\n"
     finally:
         os.close(fd)
@@ -191,7 +154,7 @@ def test_a_mount_follows_its_grant(cluster: Cluster) -> None:
     top = team.mount()
     loses_and_regains(team, top, lambda: keelfs("grant", "revoke", team.name, team.url), team.grant, "has no grant")
     team.grant("--mode", "read-only")
-    assert error_of((top / "old").unlink) == errno.EROFS
+    assert errno_of((top / "old").unlink) == errno.EROFS
 
 
 @pytest.mark.soak
@@ -203,7 +166,7 @@ def test_a_mount_follows_the_directory_of_its_grant(cluster: Cluster) -> None:
         file.write(b"never stored")
         shell("rm -r moved; mkdir moved", cluster.mountpoint)
         wait_for(lambda: "mount it again" in cluster.log("moved"), "advice")
-    assert error_of(lambda: os.listdir(top)) == errno.EACCES
+    assert errno_of(lambda: os.listdir(top)) == errno.EACCES
     assert keelfs("umount", top, check=False).returncode in (0, 3)
     cluster.mounts.pop("moved").wait()
 

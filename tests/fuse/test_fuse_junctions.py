@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import itertools
 import json
@@ -12,7 +11,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,9 +25,9 @@ from keelfs.api.runner import runner
 from keelfs.client.files.namespace import Namespace
 from keelfs.client.junctions import volumes
 from keelfs.tls.certificates import make_client
-from tests.cluster import Cluster
+from tests.cluster import Cluster, authority_in, frozen
 from tests.fuse import late_mount
-from tests.keelfs.test_cli_grant import authority_in
+from tests.kit.outcomes import errno_of
 from tests.waiting import wait_for
 
 _numbers = itertools.count()
@@ -87,24 +86,6 @@ def site(two_groups: Cluster) -> Site:
     here = two_groups.mountpoint / f"t{next(_numbers)}"
     here.mkdir()
     return Site(two_groups, here)
-
-
-@contextlib.contextmanager
-def frozen(pid: int | None) -> Iterator[None]:
-    assert pid is not None
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        os.kill(pid, signal.SIGCONT)
-
-
-def errno_of(call: Callable[..., object], *arguments: object) -> int | None:
-    try:
-        call(*arguments)
-    except OSError as error:
-        return error.errno
-    return 0
 
 
 def test_programs_work_across_junctions_as_across_mount_points(site: Site, tmp_path: Path) -> None:

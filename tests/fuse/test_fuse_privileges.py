@@ -6,7 +6,6 @@ uses them, and so an ordinary user could make root's files immutable.
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import stat
@@ -20,49 +19,17 @@ from typing import Any, Final
 import pytest
 
 from tests.cluster import Cluster
-from tests.forks import Fork
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NODUMP, get_flags, set_flags
-from tests.fuse.users import BOB, as_user, outcome
+from tests.fuse.namespaces import NEW_USER, apart, forked
+from tests.fuse.users import BOB, as_user
 
 SETFLAGS: Final = {"64-bit": 0x40086602, "32-bit": 0x40046602}
-NEW_USER: Final = 0x10000000
 NEW_PID: Final = 0x20000000
-_PR_SET_DUMPABLE: Final = 4
-_libc = ctypes.CDLL(None, use_errno=True)
 
 SET_IMMUTABLE: Final = """
 import fcntl, os, struct, sys
 fcntl.ioctl(os.open(sys.argv[1], os.O_RDONLY), int(sys.argv[2]), struct.pack("<Q", 0x10))
 """
-
-
-def forked(act: Callable[[], Any]) -> Any:
-    """What `act` gives in a child, or its errno's name. In a new process namespace the child is the first that is in it."""
-    return Fork(lambda: outcome(act)).result()
-
-
-def apart(namespaces: int, act: Callable[[], Any]) -> Callable[[], Any]:
-    """`act` as root of a user namespace, and in other new namespaces."""
-
-    def inside() -> Any:
-        try:
-            enter(namespaces)
-        except OSError as failure:
-            raise AssertionError("no new namespace") from failure  # not what is asked for
-        return forked(act)
-
-    return inside
-
-
-def enter(namespaces: int) -> None:
-    uid, gid = os.getuid(), os.getgid()
-    _libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0)  # else the files in /proc of a process that has changed its uid are root's
-    if _libc.unshare(namespaces):
-        raise OSError(ctypes.get_errno(), "unshare")
-    if namespaces & NEW_USER:
-        for name, text in (("setgroups", "deny"), ("uid_map", f"0 {uid} 1"), ("gid_map", f"0 {gid} 1")):
-            with open(f"/proc/self/{name}", "w") as file:
-                file.write(text)
 
 
 def flagging(path: Path, flags: int, number: int) -> Callable[[], Any]:

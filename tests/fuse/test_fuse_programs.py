@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -18,28 +17,9 @@ import pytest
 
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect
+from tests.fuse.shell import needs, sh
 from tests.kernel_caches import sync_file_system
 from tests.waiting import wait_for
-
-
-def sh(script: str, cwd: Path, **env: str) -> str:
-    """Run a shell script that must succeed; what it printed."""
-    done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", script],
-        cwd=cwd,
-        env={**os.environ, **env},
-        capture_output=True,
-        encoding="utf-8",
-        errors="surrogateescape",
-        timeout=280,
-    )
-    assert done.returncode == 0, f"exit {done.returncode}\n{done.stdout[-2000:]}{done.stderr[-2000:]}"
-    return done.stdout
-
-
-def needs(*programs: str) -> pytest.MarkDecorator:
-    missing = [name for name in programs if shutil.which(name) is None]
-    return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
 
 
 @pytest.fixture(scope="module", params=[500, pytest.param(2000, marks=pytest.mark.soak)])

@@ -20,8 +20,9 @@ import pytest
 from keelfs.core.inode import acl
 from keelfs.protos.lease_times import CACHED_S, TRUSTED_S
 from tests.cluster import DURABILITY, Cluster, keelfs
-from tests.fuse.test_fuse_grants import Team, error_of
 from tests.fuse.users import User, refusal_to
+from tests.kit.outcomes import errno_of
+from tests.kit.team import Team
 from tests.takeover.held import Held, mounted
 from tests.waiting import let_pass, wait_for
 
@@ -171,9 +172,9 @@ def test_they_outlast_lookups_that_fail_while_the_grant_is_revoked(cluster: Clus
     with submounts(top) as check:
         keelfs("grant", "revoke", team.name, team.url)
         let_pass(CACHED_S, "the names expire")
-        wait_for(lambda: error_of((top / "deep/scratch").stat) and error_of((top / "secret").stat), "the denial")
+        wait_for(lambda: errno_of((top / "deep/scratch").stat) and errno_of((top / "secret").stat), "the denial")
         team.grant()
-        wait_for(lambda: not error_of((top / "old").read_text), "the access to be back")
+        wait_for(lambda: not errno_of((top / "old").read_text), "the access to be back")
         check()
     cluster.unmount("revoked")
 

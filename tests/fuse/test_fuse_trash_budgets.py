@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 
 from keelfs.tls.certificates import make_client
-from tests.cluster import Cluster, keelfs
+from tests.cluster import Cluster, authority_in, keelfs
 from tests.fuse.file_calls import name_file
-from tests.fuse.test_fuse_grants import Team, error_of
 from tests.fuse.users import ALICE
-from tests.keelfs.test_cli_grant import authority_in
+from tests.kit.outcomes import errno_of
+from tests.kit.team import Team
 from tests.waiting import wait_for
 
 MIB = 1 << 20
@@ -70,7 +70,7 @@ def test_a_removed_open_file_has_no_links_and_outlasts_its_eviction(cluster: Clu
     with (top / "held/open").open("rb") as here, (other / "held/open").open("rb") as there:
         (top / "held/open").unlink()
         assert [os.fstat(one.fileno()).st_nlink for one in (here, there)] == [0, 0]
-        assert error_of(lambda: name_file(here.fileno(), top / "again")) == errno.ENOENT
+        assert errno_of(lambda: name_file(here.fileno(), top / "again")) == errno.ENOENT
         (top / "held/next").write_bytes(bytes(MIB))
         (top / "held/next").unlink()
         wait_for(lambda: not in_trash(top, "open"), "the eviction")

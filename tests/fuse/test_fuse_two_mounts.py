@@ -17,7 +17,7 @@ import pytest
 
 from keelfs.core.inode import acl
 from tests.cluster import Cluster
-from tests.fuse.test_fuse_privileges import NEW_USER, apart
+from tests.fuse.namespaces import NEW_USER, apart
 from tests.fuse.users import User, as_user, refusal_to
 from tests.waiting import wait_for
 

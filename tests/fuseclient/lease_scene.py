@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
@@ -13,8 +14,6 @@ from typing import Any
 
 import pytest
 from local_mount import USER
-from test_filesystem_files import close, read, write
-from test_filesystem_names import answer
 
 from keelfs.base.clock import LoopClock
 from keelfs.client.assembly import enable_set_aside
@@ -33,6 +32,7 @@ from keelfs.core import invariants, reads
 from keelfs.objects.codec import Codec
 from keelfs.protos import admin_pb2
 from tests.contracts.memory_store import MemoryStore
+from tests.fuseclient.kernel_calls import answer, close, read, write
 from tests.metaserver.stream_peer import Harness, serving
 from tests.waiting import until
 
@@ -188,3 +188,35 @@ async def scene(
                 await mount.meta.close()
         assert sets_aside or not any(mount.meta.router.journal.lost for mount in mounts)
         assert not list(invariants.check(harness.server.store))
+
+
+async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
+    """Workers share the directories, but not the names."""
+    paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
+    files: dict[str, bytearray] = {}
+    mount = both.one
+    for step in range(steps):
+        if rng.random() < 0.15:
+            mount = rng.choice((both.one, both.two))
+        (path, target), kind = rng.sample(paths, 2), rng.randrange(6)
+        data = rng.randbytes(rng.choice((0, 10, 5000, 70_000)))
+        if path not in files or kind == 0:
+            await mount.write(path, data)
+            files.setdefault(path, bytearray())[:] = data
+        elif kind == 1:
+            await mount.write(path, data, os.O_APPEND)
+            files[path] += data
+        elif kind == 2 and files.get(target) is not files[path]:
+            await mount.rename(path, target)
+            files[target] = files.pop(path)
+        elif kind == 3 and target not in files:
+            await mount.link(path, target)
+            files[target] = files[path]
+        elif kind == 4:
+            await mount.unlink(path)
+            del files[path]
+        looking = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
+        for one in (path, target):
+            found = await looking.find(one)
+            assert (found and found.fields.size) == (len(files[one]) if one in files else None), (worker, step, kind, one)
+            assert await looking.read(one) == files.get(one), (worker, step, kind, one)

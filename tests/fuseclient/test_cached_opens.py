@@ -12,8 +12,6 @@ from unittest import mock
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER, Kernel
-from test_filesystem_files import close, read
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.namespace import Namespace
@@ -24,6 +22,7 @@ from keelfs.metaserver.session.endings import MOVED
 from keelfs.metaserver.session.open_files import OpenFiles
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, close, read
 from tests.waiting import until
 
 OLD, NEW = b"old" * 4000, b"new" * 4000  # too large for the metadata

@@ -10,8 +10,6 @@ from typing import Final
 
 import pytest
 from local_mount import USER
-from test_filesystem_files import write
-from test_filesystem_names import answer
 
 from keelfs.client.blocks.settings import DataSettings
 from keelfs.client.data.data_path import StoreDataPath
@@ -26,6 +24,7 @@ from keelfs.core.entry import SetVolume
 from keelfs.core.errors import FsError
 from keelfs.core.txn import ReadTxn
 from keelfs.objects.stores import open_store
+from tests.fuseclient.kernel_calls import answer, write
 from tests.metaserver.stream_peer import serving
 
 Call = Callable[[FileSystem, int, int, int], Awaitable[object]]  # file system, directory, file, handle

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, USER, mount
-from test_filesystem_names import answer
 
 from keelfs.client.files import access_times
 from keelfs.client.files.access_times import BATCH_MAX, NOATIME, RELATIME, STRICTATIME
 from keelfs.client.filesystem import FileSystem
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer
 from tests.waiting import until
 
 DAY_S = 86_400

@@ -8,11 +8,11 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
-from test_filesystem_names import answer, refusal
 
 from keelfs.client.files import permission
 from keelfs.protos import meta_pb2 as pb
 from tests.acl_text import to_bytes
+from tests.fuseclient.kernel_calls import answer, refusal
 
 ACCESS = b"system.posix_acl_access"
 LIST = to_bytes("u::---,u:1000:rw-,g::---,m::rwx,o::---")

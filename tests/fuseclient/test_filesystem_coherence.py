@@ -9,14 +9,13 @@ from dataclasses import replace
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, mount
-from test_filesystem_listing import walk
-from test_filesystem_names import answer, at_once, lookup, make
 
 from keelfs.base.errors import FsError
 from keelfs.client.cache.staleness import MARKS_MAX
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, at_once, lookup, make, walk
 from tests.logs import capture_logs
 
 

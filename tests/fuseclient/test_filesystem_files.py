@@ -9,13 +9,13 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, USER, Kernel, mount
-from test_filesystem_names import answer, at_once, make
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import OPEN_KILL_PRIV, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, at_once, close, make, read, write
 from tests.waiting import until
 
 OTHER = Caller(7, 7, 1)
@@ -24,20 +24,6 @@ OTHER = Caller(7, 7, 1)
 async def create(fs: FileSystem, name: bytes = b"f", flags: int = os.O_RDWR) -> tuple[int, int]:
     attr, opened = await fs.io.create(ROOT, name, 0o644, 0o022, flags | os.O_CREAT, USER)
     return attr.ino, opened.fh
-
-
-async def write(fs: FileSystem, ino: int, fh: int, offset: int, text: bytes, kill: bool = False) -> int:
-    return await answer(fs.io.write(ino, fh, offset, memoryview(text), kill))
-
-
-async def read(fs: FileSystem, ino: int, fh: int, offset: int = 0, size: int = 1 << 20) -> bytes:
-    return b"".join(await answer(fs.io.read(ino, fh, offset, size)))
-
-
-async def close(fs: FileSystem, ino: int, fh: int) -> None:
-    await answer(fs.locks.flush(ino, fh, 0))
-    fs.locks.release(ino, fh)
-    await fs.cache.settled()
 
 
 def times(mtime_ns: int) -> AttrChanges:

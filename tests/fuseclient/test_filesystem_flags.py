@@ -8,7 +8,6 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import SUPERUSER, USER
-from test_filesystem_names import answer, at_once, refusal
 
 from keelfs.client.attr import Attr
 from keelfs.client.files.permission import flags_allow
@@ -16,6 +15,7 @@ from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import APPEND_FL, IMMUTABLE_FL, NODUMP_FL, AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.attr_layout import ATTR_BYTES
+from tests.fuseclient.kernel_calls import answer, at_once, refusal
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

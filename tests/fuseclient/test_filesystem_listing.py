@@ -9,33 +9,12 @@ import time
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
-from test_filesystem_names import answer, at_once, make, refusal
 
 from keelfs.client.cache import staleness
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.session.events import LOST
 from keelfs.protos import meta_pb2 as pb
-
-
-async def walk(fs: FileSystem, ino: int, *, take: int = 25, plus: bool = True, between=None) -> list:
-    """Read a directory as the kernel does: the driver takes `take` entries of each answer."""
-    fh = fs.listings.opendir(ino, USER).fh
-    found: list = []
-    cookie = 0
-    while True:
-        items = list(await answer(fs.listings.readdir(ino, fh, cookie, plus=plus)))[:take]
-        if not items:
-            break
-        found += items
-        cookie = items[-1].cookie
-        if between is not None:
-            await between(items)
-    fs.listings.releasedir(ino, fh)
-    return found
-
-
-def names(items: list) -> list[bytes]:
-    return [item.name for item in items]
+from tests.fuseclient.kernel_calls import answer, at_once, make, names, refusal, walk
 
 
 @pytest.mark.parametrize("entries", [0, 1, 24, 25, 999, 1000, 1001, 2500])

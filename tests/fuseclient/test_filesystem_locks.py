@@ -9,13 +9,13 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, data_path
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.locks import F_UNLCK, LAST
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import LockRange
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer
 
 F_WRLCK = 1
 WRITE = LockRange(7, 0, 1, 0, LAST, 99)

@@ -11,13 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
-from test_filesystem_listing import walk
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.access_times import NOATIME
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, walk
 
 NAMES = [b"a", b"b", b"c", b"d", b"e", b"f"]
 name = st.sampled_from(NAMES)

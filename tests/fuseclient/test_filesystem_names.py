@@ -12,33 +12,7 @@ from keelfs.base.errors import FsError
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import APPEND_FL
 from keelfs.protos import meta_pb2 as pb
-
-
-async def answer(value):
-    return await value if hasattr(value, "__await__") else value
-
-
-async def refusal(call: object) -> int:
-    """The error of a call, which a function makes if it may fail at once."""
-    with pytest.raises(FsError) as refused:
-        await answer(call() if callable(call) else call)
-    return refused.value.errno
-
-
-async def lookup(fs: FileSystem, parent: int, name: bytes):
-    return await answer(fs.names.lookup(parent, name, USER))
-
-
-def at_once(value):
-    assert not hasattr(value, "__await__"), "had to ask"
-    return value
-
-
-async def make(fs: FileSystem, parent: int, name: bytes) -> int:
-    attr, opened = await fs.io.create(parent, name, 0o644, 0o022, os.O_WRONLY | os.O_CREAT, USER)
-    assert fs.locks.flush(attr.ino, opened.fh, 0) is None
-    fs.locks.release(attr.ino, opened.fh)
-    return attr.ino
+from tests.fuseclient.kernel_calls import answer, at_once, lookup, make
 
 
 async def test_create_in_a_directory_of_ours_is_one_change_and_nothing_else(fs: FileSystem, meta: LocalMeta) -> None:

@@ -9,7 +9,6 @@ from collections.abc import Awaitable
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, mount
-from test_filesystem_names import answer, refusal
 
 from keelfs.client.files import permission
 from keelfs.client.files.permission import CAP_CHOWN, CAP_FOWNER, CAP_FSETID
@@ -26,6 +25,7 @@ from keelfs.client.operations import (
 )
 from keelfs.core.inode import acl
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, refusal
 
 ME, OTHER, MY_GROUP = USER.uid, 3000, 50
 #: Above the largest process number of Linux, so that /proc has nothing else to say about it.

@@ -10,10 +10,6 @@ from pathlib import Path
 
 import pytest
 from local_mount import USER
-from test_filesystem_files import close, read, write
-from test_filesystem_listing import names, walk
-from test_filesystem_names import answer, lookup
-from test_meta_client_real_server import Server
 
 from keelfs.base.errors import FsError
 from keelfs.client.blocks.settings import DataSettings
@@ -24,6 +20,8 @@ from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.objects.stores import open_store
+from tests.fuseclient.kernel_calls import answer, close, lookup, names, read, walk, write
+from tests.fuseclient.server_process import Server
 from tests.waiting import until
 
 

@@ -8,7 +8,6 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import SUPERUSER, USER, data_path
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client import operations
@@ -16,6 +15,7 @@ from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges, Caller, member
 from keelfs.client.squash import Squash, SquashedCalls
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

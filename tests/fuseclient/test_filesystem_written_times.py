@@ -8,10 +8,10 @@ import os
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, SUPERUSER
-from test_filesystem_names import answer
 
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges
+from tests.fuseclient.kernel_calls import answer
 
 pytestmark = pytest.mark.usefixtures("privileges")
 

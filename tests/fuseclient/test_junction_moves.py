@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from lease_scene import Mount, Scene, Store, scene
 from local_mount import USER
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.junctions.routing import Junctions
@@ -23,6 +22,7 @@ from keelfs.core import entry
 from keelfs.fuseclient.takeover.records import open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
 from keelfs.fuseclient.takeover.volume import RecordedVolume
+from tests.fuseclient.kernel_calls import answer
 
 DATA = b"x" * 9000
 OTHER_THREAD = USER._replace(pid=USER.pid + 1)

@@ -7,11 +7,10 @@ from collections.abc import Callable
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, mount
-from test_filesystem_listing import walk
-from test_filesystem_names import answer, make
 
 from keelfs.client.filesystem import FileSystem
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, make, walk
 
 
 async def listed(meta: LocalMeta, clock: Callable[[], float] = lambda: 0.0, **options: object) -> tuple[FileSystem, Kernel]:

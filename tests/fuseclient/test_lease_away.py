@@ -10,8 +10,6 @@ from pathlib import Path
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, write
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.operations import LockRange
@@ -19,6 +17,7 @@ from keelfs.core import reads
 from keelfs.core.data import slice_allocations
 from keelfs.core.model import Ino, SessionRecord
 from keelfs.metaserver.session import dormant
+from tests.fuseclient.kernel_calls import answer, close, write
 from tests.waiting import until
 
 DATA = bytes(range(256)) * 40

@@ -13,7 +13,6 @@ from typing import Any, Final
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, read, write
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import Attr
@@ -21,6 +20,7 @@ from keelfs.client.lease import batch, batcher, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import keys, reads
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import close, read, write
 from tests.waiting import until
 
 PACKED: Final = bytes(range(256)) * 40

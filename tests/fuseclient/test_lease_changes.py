@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import NS, USER, mount
-from test_filesystem_files import read, write
-from test_filesystem_names import answer, make
 
 from keelfs.base.errors import FsError
 from keelfs.client.assembly import enable_set_aside
@@ -22,6 +20,7 @@ from keelfs.client.lease import journal
 from keelfs.client.operations import AttrChanges
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
+from tests.fuseclient.kernel_calls import answer, make, read, write
 from tests.logs import capture_logs
 
 ACL = acl_text.ACCESS.encode()

@@ -17,8 +17,6 @@ from typing import Any
 import pytest
 from lease_scene import Mount, Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, write
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError, Refusal
 from keelfs.client.data.draft import Draft, DraftPiece
@@ -32,6 +30,7 @@ from keelfs.objects.object_store import ObjectMissing
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, close, write
 from tests.logs import capture_logs
 from tests.waiting import until
 

@@ -29,7 +29,7 @@ from keelfs.objects.slices import SliceExtent
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 from keelfs.protos import meta_pb2 as pb
-from tests.encoding.test_live_volumes import MARKER, any_has, marked
+from tests.kit.plaintext import MARKER, any_has, marked
 from tests.metaserver.mirrored import copied, equal, promote
 from tests.metaserver.stream_peer import Harness, serving
 from tests.waiting import until

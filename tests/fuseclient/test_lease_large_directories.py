@@ -11,15 +11,14 @@ from pathlib import Path
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, write
-from test_filesystem_names import answer
-from test_lease_two_mounts import change_and_look
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease import demand, held_directories, local_state
 from keelfs.core import footprint
 from keelfs.metaserver.lease import records
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, close, write
+from tests.fuseclient.lease_scene import change_and_look
 from tests.waiting import until
 
 OLD = [f"old{n}" for n in range(40)]

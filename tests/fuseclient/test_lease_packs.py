@@ -13,8 +13,6 @@ from unittest import mock
 import pytest
 from lease_scene import Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, write
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.attr import times_of
@@ -24,6 +22,7 @@ from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.core import keys, reads
 from keelfs.core.inode.inode_flags import TRASH
 from keelfs.objects.object_store import ObjectStoreFull
+from tests.fuseclient.kernel_calls import answer, close, write
 from tests.waiting import until
 
 DATA: Final = bytes(range(256)) * 40

@@ -15,8 +15,6 @@ from unittest import mock
 import pytest
 from lease_scene import Mount, Scene, scene
 from local_mount import USER
-from test_filesystem_files import close, read
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.lease import demand, local_state
@@ -29,6 +27,8 @@ from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.session.endings import MOVED
 from keelfs.protos import meta_pb2 as pb
 from tests import acl_text
+from tests.fuseclient.kernel_calls import answer, close, read
+from tests.fuseclient.lease_scene import change_and_look
 from tests.waiting import until
 
 MIB: Final = 1 << 20
@@ -323,38 +323,6 @@ async def test_a_leased_directory_that_moves_under_a_quota_obeys_it(both: Scene,
 
 
 # --- at random --------------------------------------------------------------------------------------------------------------
-
-
-async def change_and_look(both: Scene, rng: random.Random, worker: int, steps: int) -> None:
-    """Workers share the directories, but not the names."""
-    paths = [f"{directory}/{worker}{name}" for directory in ("", "a", "a/b", "c") for name in "xy"]
-    files: dict[str, bytearray] = {}
-    mount = both.one
-    for step in range(steps):
-        if rng.random() < 0.15:
-            mount = rng.choice((both.one, both.two))
-        (path, target), kind = rng.sample(paths, 2), rng.randrange(6)
-        data = rng.randbytes(rng.choice((0, 10, 5000, 70_000)))
-        if path not in files or kind == 0:
-            await mount.write(path, data)
-            files.setdefault(path, bytearray())[:] = data
-        elif kind == 1:
-            await mount.write(path, data, os.O_APPEND)
-            files[path] += data
-        elif kind == 2 and files.get(target) is not files[path]:
-            await mount.rename(path, target)
-            files[target] = files.pop(path)
-        elif kind == 3 and target not in files:
-            await mount.link(path, target)
-            files[target] = files[path]
-        elif kind == 4:
-            await mount.unlink(path)
-            del files[path]
-        looking = mount if rng.random() < 0.7 else rng.choice((both.one, both.two))
-        for one in (path, target):
-            found = await looking.find(one)
-            assert (found and found.fields.size) == (len(files[one]) if one in files else None), (worker, step, kind, one)
-            assert await looking.read(one) == files.get(one), (worker, step, kind, one)
 
 
 @pytest.mark.parametrize("seed", [*range(4), *[pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60)]])

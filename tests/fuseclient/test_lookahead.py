@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from lease_scene import Mount, Scene, scene
 from local_mount import USER
-from test_filesystem_names import answer
 
 from keelfs.client.attr import Attr
 from keelfs.client.cache import lookahead
@@ -20,6 +19,7 @@ from keelfs.client.lease import demand
 from keelfs.client.warmup.blocks import Blocks
 from keelfs.metaserver.serving import listing_pages
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer
 from tests.waiting import until
 
 FILES = 10

@@ -3,65 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
 import random
-import signal
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import grpc.aio
 import pytest
 
-from keelfs.admin.node.free_ports import free_port_pair
 from keelfs.base.errors import FsError
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.volume_url import VolumeUrl
-from keelfs.protos import admin_pb2, admin_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.server_process import Server
 from tests.waiting import until
 
 ROUNDS = 3
 WORKERS = 24
-
-
-class Server:
-    """One server process after another on the same data and port."""
-
-    def __init__(self, data: Path) -> None:
-        self._data = data
-        self._process: asyncio.subprocess.Process | None = None
-        self.listen = f"127.0.0.1:{free_port_pair()}"
-        self.admin = f"127.0.0.1:{free_port_pair()}"
-
-    async def start(self) -> None:
-        read, write = os.pipe()
-        self._process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "keelfs.metaserver",
-            *("--data", str(self._data), "--listen", self.listen, "--admin", self.admin, "--ready-fd", str(write)),
-            pass_fds=[write],
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-        os.close(write)
-        with os.fdopen(read) as pipe:
-            line = await asyncio.wait_for(asyncio.to_thread(pipe.readline), 30)
-        assert line.startswith("ready "), "the server did not start"
-        _, self.listen, self.admin = line.split()
-
-    async def kill(self) -> None:
-        process, self._process = self._process, None
-        if process is not None:
-            with contextlib.suppress(ProcessLookupError):
-                process.send_signal(signal.SIGKILL)
-            await process.wait()
-
-    async def make_volume(self, name: str) -> None:
-        async with grpc.aio.insecure_channel(self.admin) as channel:
-            request = admin_pb2.CreateVolumeRequest(name=name, settings_json='{"store": "file:///nowhere"}', mode=0o755)
-            await admin_pb2_grpc.AdminStub(channel).CreateVolume(request)
 
 
 @pytest.fixture

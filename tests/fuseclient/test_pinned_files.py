@@ -8,13 +8,13 @@ from dataclasses import replace
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, Kernel, mount
-from test_filesystem_names import answer, lookup
 
 from keelfs.client.cache import attr_cache, dir_cache
 from keelfs.client.files.namespace import RENAME_EXCHANGE
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.operations import AttrChanges, Caller
 from keelfs.protos import meta_pb2 as pb
+from tests.fuseclient.kernel_calls import answer, lookup
 
 NAMES = [b"%d" % number for number in range(20)]
 OWNER = Caller(0, 0, 1)

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from local_meta import ROOT, LocalMeta
 from local_mount import USER, mount
-from test_filesystem_names import answer
 
 from keelfs.base.errors import FsError
 from keelfs.client.files.quota_reservation import IDLE_S, UNIT, FileReservation, Pool, QuotaReservation, units
@@ -26,6 +25,7 @@ from keelfs.core.model import Limits
 from keelfs.objects.slices import SliceToCommit
 from keelfs.protos import meta_pb2 as pb
 from tests.data.manual_threads import ManualClock
+from tests.fuseclient.kernel_calls import answer
 
 
 class Mounted:

@@ -7,12 +7,12 @@ import asyncio
 import pytest
 from local_meta import ROOT, LocalMeta
 from local_mount import mount
-from test_filesystem_names import answer
 
 from keelfs.client import snapshot_calls
 from keelfs.client.session.terms import Terms
 from keelfs.client.snapshot_calls import LISTINGS_MAX, SnapshotCalls
 from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
+from tests.fuseclient.kernel_calls import answer
 
 NAMES = [b"n%d" % number for number in range(400)]
 

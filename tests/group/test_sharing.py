@@ -26,8 +26,8 @@ from keelfs.client.warmup.loaders import GroupLoader
 from keelfs.objects.block import SEGMENT_BYTES, hashes_bytes
 from keelfs.objects.compression import Compression
 from keelfs.objects.volume_settings import VolumeSettings
-from tests.encoding.test_keys import changed, keyring_of
 from tests.group.group_scene import BLOCK, PATIENT, Scene, forever, impatient, intercept
+from tests.kit.keyrings import changed, keyring_of
 from tests.metaserver.mirrored import copied, equal
 from tests.metaserver.stream_peer import serving
 from tests.waiting import let_pass_async, until

@@ -16,7 +16,7 @@ from keelfs.config.target import server_admin_addresses
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import Cluster, connect, keelfs
 from tests.integration.offline import violations
-from tests.integration.test_many_inodes import make_files
+from tests.kit.many_files import make_files
 
 COUNT = int(os.environ.get("KEELFS_TREE", "1000000"))
 PER_SECOND = 20_000

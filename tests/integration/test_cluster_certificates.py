@@ -5,7 +5,6 @@ notice nothing, and a thief with the old files is locked out."""
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
 import os
 import shutil
@@ -29,6 +28,7 @@ from keelfs.tls.certificates import describe
 from keelfs.tls.contexts import TlsFiles, client_context, pem_bytes
 from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.steady_writer import SteadyWriter
+from tests.kit.metrics_port import scrape
 from tests.waiting import DEADLINE_S, wait_for
 
 EXPIRY = "keelfs_certificate_expiry_timestamp_seconds"
@@ -39,13 +39,6 @@ def copy(source: Path, target: Path, *patterns: str) -> None:
     for pattern in patterns:
         for path in source.glob(pattern):
             shutil.copy(path, target)
-
-
-def scrape(address: str) -> dict[str, float]:
-    with contextlib.closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as connection:
-        connection.request("GET", "/metrics")
-        lines = connection.getresponse().read().decode().splitlines()
-    return {line.split()[0]: float(line.split()[1]) for line in lines if not line.startswith("#")}
 
 
 def health(cluster: Cluster) -> Any:

@@ -13,9 +13,9 @@ import pytest
 
 from tests.cluster import Cluster
 from tests.integration.crash_model import Seen, look
+from tests.integration.crash_rounds import Load
 from tests.integration.offline import state_violations
 from tests.integration.steady_writer import SteadyWriter
-from tests.integration.test_crash_rounds import Load
 from tests.waiting import let_pass
 
 

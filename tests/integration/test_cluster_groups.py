@@ -21,7 +21,7 @@ from keelfs.base.exit_codes import ExitCode
 from keelfs.base.rate import Pace
 from keelfs.metaserver.mirror.site_loss import best_cover
 from tests.cluster import Cluster, keelfs
-from tests.keelfs.test_cli_groups import create, listed, volumes
+from tests.kit.group_commands import create, listed, volumes
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = pytest.mark.soak

@@ -21,10 +21,10 @@ import pytest
 from keelfs.protos import admin_pb2, admin_pb2_grpc
 from keelfs.protos.lease_times import LEASE_S
 from tests.cluster import VOLUME
+from tests.integration.crash_rounds import Load
 from tests.integration.direct_reader import DirectReader
 from tests.integration.network_lab import CLIENT, Lab, NetworkCluster, why_not
 from tests.integration.steady_writer import SteadyWriter
-from tests.integration.test_crash_rounds import Load
 from tests.waiting import let_pass, wait_for
 
 GAP_S = 5.0  # of the promise, for the death of a leader; a partition must not be worse

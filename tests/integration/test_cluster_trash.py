@@ -9,7 +9,7 @@ import pytest
 
 from keelfs.client.volume_url import VolumeUrl
 from tests.cluster import Cluster
-from tests.integration.test_many_inodes import PER_DIRECTORY, make_files
+from tests.kit.many_files import PER_DIRECTORY, make_files
 from tests.waiting import wait_for
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import subprocess
@@ -10,19 +9,13 @@ import sys
 import threading
 from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from keelfs.objects.sharing import is_note
-from tests.cluster import Cluster
+from tests.cluster import Cluster, answer
 from tests.integration.object_servers import Bucket, Folder
 from tests.waiting import wait_for
-
-
-def answer(cluster: Cluster, verb: str, *arguments: object) -> dict[str, Any]:
-    found: dict[str, Any] = json.loads(cluster.keelfs(verb, *arguments, "--json").stdout)
-    return found
 
 
 def objects(store: Bucket | Folder) -> list[str]:

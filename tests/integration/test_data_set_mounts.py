@@ -16,7 +16,8 @@ import pytest
 import keelfs
 from keelfs.client.snapshot_calls import FILES_MAX
 from tests.cluster import Cluster
-from tests.fuse.test_fuse_grants import Team, error_of
+from tests.kit.outcomes import errno_of
+from tests.kit.team import Team
 from tests.takeover.held import Held, children, mounted
 from tests.waiting import wait_for
 
@@ -77,7 +78,7 @@ def test_a_second_epoch_needs_no_request_even_after_a_takeover(cluster: Cluster)
         assert large.read() == FILES["sub/large"]
         assert large.seek(0, os.SEEK_HOLE) == len(FILES["sub/large"])
         assert read_all(held.path) == FILES
-        assert error_of((held.path / "inline").touch) == errno.EROFS
+        assert errno_of((held.path / "inline").touch) == errno.EROFS
 
 
 @pytest.mark.soak
@@ -143,7 +144,7 @@ def test_opens_that_only_the_server_can_check_are_still_checked(cluster: Cluster
     cluster.keelfs("snapshot", "create", team.whole, "v1")
     options = ("--squash", "root") if how == "squash" else ()
     top = cluster.mount(how, "--token-file", team.token, *options, url=f"{team.url}/.snapshots/v1")
-    assert error_of(lambda: os.close(os.open(top / "old", os.O_RDONLY))) == errno.EACCES
+    assert errno_of(lambda: os.close(os.open(top / "old", os.O_RDONLY))) == errno.EACCES
 
 
 @pytest.mark.soak
@@ -153,16 +154,16 @@ def test_a_revoked_grant_empties_the_caches(cluster: Cluster) -> None:
     top = cluster.mount("revoked", "--token-file", team.token, url=f"{team.url}/.snapshots/v1")
     with open(top / "old", "rb") as file:
         acts = (lambda: os.listdir(top), (top / "old").stat, lambda: os.pread(file.fileno(), 9, 0))
-        assert [error_of(act) for act in acts] == [0, 0, 0]
+        assert [errno_of(act) for act in acts] == [0, 0, 0]
         cluster.keelfs("grant", "revoke", team.name, team.url)
-        wait_for(lambda: {error_of(act) for act in acts} == {errno.EACCES}, "EACCES")
+        wait_for(lambda: {errno_of(act) for act in acts} == {errno.EACCES}, "EACCES")
         team.grant()
-        wait_for(lambda: not any(map(error_of, acts)), "access")
+        wait_for(lambda: not any(map(errno_of, acts)), "access")
     assert (top / "old").read_text() == "old\n"
 
 
 def has_ended(cluster: Cluster, name: str) -> None:
-    wait_for(lambda: error_of((cluster.home / name / "inline").read_bytes) == errno.EIO, "EIO")
+    wait_for(lambda: errno_of((cluster.home / name / "inline").read_bytes) == errno.EIO, "EIO")
     assert "has been deleted" in cluster.log(name)
     cluster.kill_mount(name)
 
@@ -171,7 +172,7 @@ def has_ended(cluster: Cluster, name: str) -> None:
 def test_a_snapshot_that_was_deleted_while_the_session_was_dormant_ends_the_mount(cluster: Cluster) -> None:
     assert read_all(cluster.mount("dormant", url=publish(cluster, "fourth"))) == FILES
     with stopped(cluster.mounts["dormant"].pid), keelfs.Volume(cluster.url) as volume:
-        wait_for(lambda: not error_of(lambda: volume.delete_snapshot("fourth", "v1")), "the session to expire")
+        wait_for(lambda: not errno_of(lambda: volume.delete_snapshot("fourth", "v1")), "the session to expire")
         volume.create_snapshot("fourth", "v1")
     has_ended(cluster, "dormant")
 

@@ -16,7 +16,7 @@ import pytest
 import keelfs as api
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
-from tests.integration.test_full_disk import fill, free_bytes
+from tests.kit.small_disk import fill, free_bytes
 from tests.waiting import wait_for
 
 MIB = 1 << 20

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import random
 import shutil
 import subprocess
 import time
@@ -25,25 +24,8 @@ from keelfs.config.target import server_admin_addresses
 from tests.cluster import VOLUME, Cluster, keelfs
 from tests.integration import made_dump
 from tests.kernel_caches import sync_file_system
+from tests.kit.trees import fill
 from tests.waiting import wait_for
-
-
-def fill(root: Path, seed: int, files: int = 24) -> None:
-    """Files of all sizes, small ones that live in the metadata among them; links, attributes, odd names."""
-    draw = random.Random(seed)
-    for number in range(files):
-        folder = root / f"d{number % 4}" / f"e{number % 3}"
-        folder.mkdir(parents=True, exist_ok=True)
-        (folder / f"f{number}").write_bytes(draw.randbytes(draw.choice([0, 5, 4000, 5000, 300_000])))
-    (root / "big").write_bytes(draw.randbytes(9 << 20))
-    with open(root / "big", "r+b") as file:
-        file.seek(5 << 20)
-        file.write(draw.randbytes(100_000))
-    os.link(root / "big", root / "d0" / "big too")
-    os.symlink("d0/nowhere", root / "link")
-    os.setxattr(root / "d1", "user.note", b"\0\xff")
-    (root / os.fsdecode(b"\xff\xfe name")).write_bytes(b"x")
-    os.utime(root / "big", ns=(1, 1_234_567_890_123_456_789))
 
 
 def seen(root: Path) -> dict[str, Any]:

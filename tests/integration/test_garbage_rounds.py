@@ -18,9 +18,9 @@ from typing import Any, Self
 import pytest
 
 from tests.cluster import Cluster
+from tests.integration.crash_rounds import Rounds
 from tests.integration.object_servers import Bucket, Store
 from tests.integration.tcp_proxy import Proxy
-from tests.integration.test_crash_rounds import Rounds
 from tests.waiting import wait_for
 
 

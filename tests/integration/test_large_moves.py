@@ -15,10 +15,11 @@ import pytest
 
 from bench import filled_volume
 from tests.cluster import VOLUME, Cluster
-from tests.integration.test_full_disk import MIB, fill, free_bytes, refused, small_disk, write_and_sync
-from tests.integration.test_millions_of_files import SCALE
-from tests.integration.test_moves import PAUSE_MAX_S, Echo, move, repeating
-from tests.keelfs.test_cli_groups import create, volumes
+from tests.integration.moving import PAUSE_MAX_S, Echo, move, repeating
+from tests.kit.group_commands import create, volumes
+from tests.kit.many_files import SCALE
+from tests.kit.outcomes import refused
+from tests.kit.small_disk import MIB, fill, free_bytes, small_disk, write_and_sync
 from tests.waiting import let_pass, wait_for
 
 pytestmark = [pytest.mark.soak, pytest.mark.fuse, pytest.mark.timeout(3600)]

@@ -17,10 +17,10 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.fuseclient.kernel.negotiation import is_safe_without_opens
 from tests.activity.scraping import scrape_at
 from tests.cluster import VOLUME, Cluster
+from tests.kit.many_files import SCALE
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 
-SCALE = float(os.environ.get("KEELFS_SCALE", "1"))
 MIB = 1 << 20
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import VOLUME, Cluster, keelfs
-from tests.integration.test_mirror_store import sums
+from tests.kit.trees import sums
 from tests.waiting import wait_for
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import random
@@ -15,11 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import Cluster, keelfs
+from tests.kit.trees import sums
 from tests.waiting import wait_for
-
-
-def sums(top: Path) -> dict[str, str]:
-    return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(top.iterdir())}
 
 
 def write(top: Path, numbers: Iterable[int], chance: random.Random) -> None:

@@ -11,10 +11,6 @@ import os
 import shutil
 import signal
 import subprocess
-import threading
-import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -25,25 +21,16 @@ from keelfs.admin.stores import store_owner
 from keelfs.base.errors import ClientError
 from keelfs.protos import changelog_pb2
 from tests.cluster import VOLUME, Cluster
+from tests.integration.moving import PAUSE_MAX_S, Echo, move, repeating
 from tests.waiting import let_pass, wait_for
-from tests.zygote import COMMAND_S
 
 pytestmark = pytest.mark.fuse
 
-PAUSE_MAX_S = 2.0
 FIO = "fio --name=v --size=16m --bs=64k --rw=randwrite --verify=crc32c --verify_fatal=1 --fsync=16 --output-format=terse"
 GIT = (
     "echo $RANDOM > file$((RANDOM % 50)) && git add -A && git -c user.name=a -c user.email=a@b commit -q --allow-empty -m more "
     "&& git fsck --strict --no-dangling && git gc -q"
 )
-
-
-def move(cluster: Cluster, group: int, within_s: float = COMMAND_S) -> None:
-    assert (
-        f"is in Raft group {group}" in cluster.keelfs("volume", "move", cluster.url, "--group", group, within_s=within_s).stderr
-    )
-    with cluster.admin() as client:
-        assert client.volume(VOLUME).group == group
 
 
 def is_locked(path: Path) -> bool:
@@ -59,43 +46,6 @@ def require_sound(cluster: Cluster) -> None:
     """gc deletes nothing that a file needs, and no group keeps anything of a volume that has left."""
     cluster.keelfs("gc", cluster.url, "--delete", "--older-than", "0s")
     assert json.loads(cluster.keelfs("fsck", f"keel://{cluster.address}", "--deep", "--json").stdout)["clean"]
-
-
-@contextlib.contextmanager
-def repeating(*steps: object) -> Iterator[list[float]]:
-    """Call each step again and again in a thread of its own. Gives the seconds that each call of the first has taken."""
-    stop, took_s = threading.Event(), list[float]()
-
-    def repeat(step: object) -> None:
-        assert callable(step)
-        while not stop.is_set():
-            began_s = time.monotonic()
-            step()
-            if step is steps[0]:
-                took_s.append(time.monotonic() - began_s)
-
-    with ThreadPoolExecutor(len(steps)) as threads:
-        running = [threads.submit(repeat, step) for step in steps]
-        try:
-            yield took_s
-        finally:
-            stop.set()
-        for one in running:
-            one.result()
-
-
-class Echo:
-    """Each call changes a file on one mount, and requires the other to show that."""
-
-    def __init__(self, one: Path, other: Path) -> None:
-        self._one, self._other, self.count = one / "echo", other / "echo", 0
-        self._one.mkdir()
-
-    def __call__(self) -> None:
-        self.count += 1
-        (self._one / "next").write_text(str(self.count))
-        (self._one / "next").rename(self._one / "count")
-        assert (self._other / "count").read_text() == str(self.count)
 
 
 def test_a_volume_moves_there_and_back_with_its_open_files_locks_and_snapshots(home: Path) -> None:

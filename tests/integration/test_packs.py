@@ -14,9 +14,8 @@ import pytest
 from keelfs.client.lease.packer import OPEN_S
 from keelfs.core.model import SPILL_MAX
 from keelfs.raft.log.record import PAYLOAD_MAX
-from tests.cluster import Cluster
+from tests.cluster import Cluster, answer
 from tests.integration.spills import spill
-from tests.integration.test_compact_command import answer
 from tests.waiting import wait_for
 
 BLOCKS = "*_0_*"

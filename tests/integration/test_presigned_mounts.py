@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import random
 from collections.abc import Iterator
 from contextlib import closing
@@ -16,14 +15,13 @@ from keelfs.admin.stores.moving import move
 from keelfs.core.cluster.forks import APART
 from keelfs.objects import ownership
 from keelfs.objects.stores import open_store
-from tests.access.strict_s3 import StrictS3
+from tests.access.strict_s3 import NO_KEYS, StrictS3, place
 from tests.cluster import VOLUME, Cluster, keelfs
+from tests.integration.moving import repeating
 from tests.integration.object_servers import CREDENTIALS
-from tests.integration.test_full_disk import write_and_sync
-from tests.integration.test_moves import repeating
+from tests.kit.small_disk import write_and_sync
 from tests.waiting import wait_for
 
-NO_KEYS = {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": "", "AWS_SHARED_CREDENTIALS_FILE": os.devnull}
 FILES = {str(at): random.Random(at).randbytes(size) for at, size in enumerate([*[20_000] * 30, 5 << 20])}
 
 
@@ -33,10 +31,6 @@ def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
         monkeypatch.setenv(name, value)
     with StrictS3().running() as bucket:
         yield bucket
-
-
-def place(s3: StrictS3, prefix: str = "first") -> str:
-    return f"s3://bucket/{prefix}?endpoint=http://127.0.0.1:{s3.port}"
 
 
 def blocks(url: str) -> set[str]:

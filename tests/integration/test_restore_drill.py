@@ -4,7 +4,6 @@ whole and one directory of it, and is worked with. Every combination of settings
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import shutil
@@ -16,8 +15,8 @@ import pytest
 from tests import acl_text
 from tests.cluster import VOLUME, Cluster
 from tests.integration.object_servers import Bucket, Folder
-from tests.integration.test_dump_and_restore import fill
 from tests.kernel_caches import sync_file_system
+from tests.kit.trees import fill, seen
 
 ACL = acl_text.to_bytes("u::rwx,u:1001:rwx,g::r-x,m::rwx,o::---")
 
@@ -33,34 +32,6 @@ class Drill:
 
     def json(self, *arguments: object) -> Any:
         return json.loads(self.run(*arguments, "--json"))
-
-
-def seen(root: Path) -> dict[str, Any]:
-    """All that a user can know of what is below `root`."""
-    found: dict[str, Any] = {}
-    first_names: dict[int, str] = {}
-    for folder, folders, files in os.walk(root):
-        folders.sort()
-        for name in (".", *sorted([*folders, *files])):
-            path = Path(folder, name)
-            about, key = path.lstat(), str(path.relative_to(root))
-            content: object = os.readlink(path) if path.is_symlink() else None
-            if path.is_file() and not path.is_symlink():
-                content = hashlib.sha256(path.read_bytes()).hexdigest()
-            attributes = {
-                one: os.getxattr(path, one, follow_symlinks=False) for one in os.listxattr(path, follow_symlinks=False)
-            }
-            facts = (
-                about.st_mode,
-                about.st_uid,
-                about.st_gid,
-                about.st_size,
-                about.st_blocks,
-                about.st_mtime_ns,
-                about.st_ctime_ns,
-            )
-            found[key] = (*facts, first_names.setdefault(about.st_ino, key), attributes, content)
-    return found
 
 
 def removed(drill: Drill, target: object) -> list[tuple[Any, ...]]:

@@ -17,7 +17,7 @@ from tests.cluster import Cluster, keelfs
 from tests.forks import Fork
 from tests.integration.object_servers import CREDENTIALS, Bucket, Folder, Store
 from tests.integration.tcp_proxy import Proxy
-from tests.integration.test_full_disk import write_and_sync
+from tests.kit.small_disk import write_and_sync
 from tests.waiting import wait_for
 
 BLOCK = 1 << 20

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 
 import pytest
 import typer
@@ -13,15 +12,7 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.cli.commands.grant import expiry
 from keelfs.config import own_certificates
 from keelfs.tls.certificates import make_ca, make_client, make_node
-from tests.cluster import Cluster, keelfs
-
-
-def authority_in(directory):
-    """A copy of this user's CA, which other tests share."""
-    directory.mkdir()
-    for name in ("ca.crt", "ca.key"):
-        shutil.copy(own_certificates.authority() / name, directory)
-    return directory
+from tests.cluster import Cluster, authority_in, keelfs
 
 
 def test_an_expiry_is_a_duration_or_a_date_in_the_future():

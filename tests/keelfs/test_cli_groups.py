@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
 import socket
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,21 +14,8 @@ from keelfs.admin.node import local_plan
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import parse_address
 from tests.cluster import Cluster, keelfs
+from tests.kit.group_commands import listed, volumes
 from tests.waiting import wait_for
-
-
-def listed(server: str) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = json.loads(keelfs("cluster", "group", "list", server, "--json").stdout)
-    return found
-
-
-def create(cluster: Cluster, name: str, group: int) -> None:
-    cluster.keelfs("format", cluster.url_of(name), "--store", cluster.store, "--group", group)
-
-
-def volumes(cluster: Cluster, group: int) -> list[str]:
-    with cluster.admin() as client:
-        return [one.name for one in client.of_group(group).own_volumes()]
 
 
 def test_the_server_of_a_group_is_restarted_adopted_and_stopped(home: Path) -> None:

@@ -29,7 +29,7 @@ from tests.activity.scraping import documented, scrape_at
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
-from tests.integration.test_cluster_certificates import scrape
+from tests.kit.metrics_port import scrape
 from tests.waiting import DEADLINE_S, wait_for
 from tests.zygote import zygote
 

@@ -21,7 +21,7 @@ from keelfs.metaserver.port import descriptors
 from keelfs.objects import policies
 from keelfs.protos.admin_pb2 import BackupStatus, VolumeBackup
 from tests.keelfs.fake_admin import FakeCluster, admin_of
-from tests.test_docs_operating import documented, section, tables
+from tests.kit.operating_docs import documented, section, tables
 
 NOW, DAY, GIB = 1_800_000_000, 86400, 1 << 30
 

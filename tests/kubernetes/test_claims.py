@@ -2,42 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import time
 
-from tests.kubernetes.harness.api import Json
+from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, snapshots, volume_of
 from tests.kubernetes.harness.containers import WORKLOAD
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
-from tests.kubernetes.harness.snapshots import GROUP
-
-
-def snapshot(name: str, claim: str) -> Json:
-    spec = {"source": {"persistentVolumeClaimName": claim}}
-    return {"apiVersion": f"{GROUP}/v1", "kind": "VolumeSnapshot", "metadata": {"name": name}, "spec": spec}
-
-
-def from_snapshot(name: str) -> Json:
-    return {"apiGroup": GROUP, "kind": "VolumeSnapshot", "name": name}
-
-
-def is_cut(item: Json) -> bool:
-    return bool(item.get("status", {}).get("readyToUse"))
-
-
-def volume_of(namespace: Namespace, claim: str) -> Json:
-    """Waits until the claim is bound."""
-    bound = namespace.wait("pvc", claim, lambda item: item["status"]["phase"] == "Bound")
-    return namespace.get("pv", bound["spec"]["volumeName"])
-
-
-def path_of(volume: Json) -> str:
-    return f"/{volume['spec']['csi']['volumeAttributes']['path']}"
-
-
-def quotas(release: Release) -> dict[str, int]:
-    listed = json.loads(release.keelfs("quota", "list", "--json", "keel://localhost/main").stdout)
-    return {one["path"]: one["limits"]["bytes"] for one in listed if one["path"]}
 
 
 def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, namespace: Namespace) -> None:
@@ -75,13 +45,6 @@ def test_claim_write_expand_snapshot_restore_clone_delete(release: Release, name
     eventually(lambda: not any(namespace.get("pv", one["metadata"]["name"]) for one in volumes), "the end of the volumes")
     eventually(lambda: not namespace.get("volumesnapshotcontent", content), "the end of the snapshot")
     assert not quotas(release).keys() & set(map(path_of, volumes))
-
-
-def snapshots(release: Release) -> list[Json]:
-    """Those of deleted claims. Only root sees them, and the metadata pods run as another user."""
-    as_root = "import os, runpy; os.geteuid = lambda: 0; runpy.run_module('keelfs', run_name='__main__')"
-    words = ("snapshot", "list", "--json", "keel://localhost/main/claims")
-    return list(json.loads(release.namespace.exec("keelfs-meta-0", "python3", "-c", as_root, *words).stdout))
 
 
 def test_a_read_only_claim_mounts_its_snapshot_and_outlives_the_volumesnapshot_and_the_source(

@@ -5,15 +5,25 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
+from tests.kubernetes.claims import (
+    copy_secret,
+    is_cut,
+    new_class,
+    path_of,
+    quotas,
+    snapshot,
+    snapshots,
+    volume_of,
+    wait_for_event,
+    wait_until_gone,
+)
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import STORE, Release
-from tests.kubernetes.test_claims import is_cut, path_of, quotas, snapshot, snapshots, volume_of
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -21,38 +31,13 @@ CONTROLLER = "app.kubernetes.io/component=controller"
 BY_NAME = {"pathPattern": "${pvc.namespace}/${pvc.name}"}
 
 
-def new_class(namespace: Namespace, parameters: Json, secret: str = "keelfs-csi", **fields: Any) -> Json:
-    """A class with the name of the namespace. Returns the field of a claim that selects it."""
-    given = {} if "store" in parameters else {"volume": "main", "directory": "soak"}
-    given |= {"csi.storage.k8s.io/secret-name": secret, "csi.storage.k8s.io/secret-namespace": "keelfs"} | parameters
-    namespace.delete("storageclass", namespace.name)
-    head = {"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": namespace.name}}
-    namespace.apply(head | {"provisioner": "csi.keelfs.io", "parameters": given} | fields)
-    return {"storageClassName": namespace.name}
-
-
-def copy_secret(release: Release, original: str, name: str, **more: str) -> None:
-    data = release.namespace.get("secret", original)["data"]
-    release.namespace.apply(
-        {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data, "stringData": more}
-    )
-
-
 def problem(claim: Json) -> str:
     return "".join(one["message"] for one in claim["status"].get("conditions", ()) if one["type"] == "keelfs.io/Problem")
-
-
-def wait_for_event(namespace: Namespace, claim: str, text: str) -> None:
-    eventually(lambda: any(text in event for event in namespace.events(claim)), f"an event with {text!r}")
 
 
 def wait_for_problem(namespace: Namespace, claim: str, text: str) -> None:
     namespace.wait("pvc", claim, lambda item: text in problem(item))
     wait_for_event(namespace, claim, text)
-
-
-def wait_until_gone(namespace: Namespace, volume: Json) -> None:
-    eventually(lambda: not namespace.get("pv", volume["metadata"]["name"]), "the end of the volume")
 
 
 @contextlib.contextmanager

@@ -12,25 +12,12 @@ import pytest
 
 from tests.examples.blocks import blocks_of
 from tests.examples.reader import follow
-from tests.kubernetes.harness import containers, registry
+from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
+from tests.kubernetes.harness import registry
 from tests.kubernetes.harness.cluster import Kubernetes
-from tests.kubernetes.harness.control_plane import S3_ENDPOINT, S3_KEYS
-from tests.kubernetes.harness.site import ROOT, Site
+from tests.kubernetes.harness.site import ROOT
 
 GUIDES = ("docs/guides/kubernetes.md", "docs/operations/kubernetes-for-administrators.md")
-LARGE_JOBS = "docs/guides/large-jobs.md"  # test_large_jobs.py runs it
-READERS_OWN = {
-    "registry.example.org/tools": containers.WORKLOAD,
-    "registry.example.org": registry.NAME,
-    "https://s3.example.org": S3_ENDPOINT,
-    "my-key": S3_KEYS["AWS_ACCESS_KEY_ID"],
-    "my-secret": S3_KEYS["AWS_SECRET_ACCESS_KEY"],
-}
-
-
-def in_shell(site: Site, start: str, script: str) -> str:
-    """The output of a script that runs in the cluster's network, after the commands `start`."""
-    return site.run("bash", "-c", f"{start}\n{script}", check=False, limit_s=1200).stdout
 
 
 def checkout(place: Path) -> Path:

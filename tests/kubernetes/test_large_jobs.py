@@ -11,10 +11,10 @@ import pytest
 from keelfs import __version__
 from tests.examples.blocks import blocks_of
 from tests.examples.reader import follow, with_names
+from tests.kubernetes.guide_shell import LARGE_JOBS, READERS_OWN, in_shell
 from tests.kubernetes.harness import containers
 from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import Release
-from tests.kubernetes.test_guides import LARGE_JOBS, READERS_OWN, in_shell
 
 #: All but the times of directories, which are those of the import.
 DESCRIBE = r"cd /data/{}; (find . -printf '%p %y %m %U %G %n\n'; find . -type f -printf '%p %T@ ' -exec md5sum {{}} \;) | sort"

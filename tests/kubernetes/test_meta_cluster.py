@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-from collections.abc import Iterator
 
 import pytest
 
@@ -17,54 +15,7 @@ from tests.kubernetes.harness.containers import KEELFS_NEXT
 from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import STORE, Release
-
-PODS = [f"keelfs-meta-{number}" for number in range(3)]
-#: After an error the pod stays, and with it the mount pod, whose log the report needs.
-_LINGER = "touch /tmp/failed; until test -e /tmp/stop; do sleep 1; done; exit 1"
-#: Syncs a new file ten times a second until /tmp/stop appears, reads them all, and prints their number and the longest pause.
-_WRITER = """
-import os, time
-count, longest = 0, 0.0
-while not os.path.exists("/tmp/stop"):
-    began = time.monotonic()
-    with open(f"/data/{count}", "w") as file:
-        file.write(str(count) * 5000)
-        file.flush()
-        os.fsync(file.fileno())
-    count, longest = count + 1, max(longest, time.monotonic() - began)
-    time.sleep(0.1)
-assert all(open(f"/data/{number}").read() == str(number) * 5000 for number in range(count))
-print(f"{count} files, longest pause {longest:.1f} s")
-"""
-
-
-@contextlib.contextmanager
-def writing(namespace: Namespace, what: str) -> Iterator[None]:
-    """Meanwhile a pod writes to a claim, and must get no error."""
-    namespace.claim("data")
-    namespace.pod("writer", "data", script=f"python3 - <<'END' || {{ {_LINGER}; }}{_WRITER}END")
-    namespace.wait_ready("writer")
-    eventually(lambda: namespace.sh("writer", "ls /data"), "the first file")
-    yield
-    assert "failed" not in namespace.sh("writer", "ls /tmp"), namespace.logs("writer")
-    namespace.exec("writer", "touch", "/tmp/stop", check=False)
-    ended = namespace.wait("pod", "writer", lambda pod: pod["status"]["phase"] != "Running")
-    assert ended["status"]["phase"] == "Succeeded", namespace.logs("writer")
-    print(f"{what}: {namespace.logs('writer')}")
-
-
-def wait_until_healthy(release: Release, voters: int = 3, groups: int = 1) -> None:
-    def is_healthy() -> bool:
-        status = json.loads(release.keelfs("status", "--json", check=False).stdout or "{}")
-        found = [
-            [node["reachable"] for node in one.get("nodes", ()) if node["voter"]]
-            for one in status.get("groups", [status])
-            if one.get("leader")
-        ]
-        return found == [[True] * voters] * groups
-
-    release.wait()
-    eventually(is_healthy, f"{voters} working voters in each of {groups} Raft groups")
+from tests.kubernetes.meta_pods import PODS, lose_disk, wait_until_healthy, writing
 
 
 def cluster_id(release: Release, pod: str) -> str:
@@ -73,11 +24,6 @@ def cluster_id(release: Release, pod: str) -> str:
 
 def certificates(release: Release) -> dict[str, dict[str, str]]:
     return {name: values(release.namespace.get("secret", name)) for name in ("keelfs-ca", "keelfs-meta", "keelfs-csi")}
-
-
-def lose_disk(release: Release, pod: str) -> None:
-    release.namespace.delete("pvc", f"data-{pod}", wait=False)
-    release.namespace.delete("pod", pod)
 
 
 def test_one_install_gives_three_voters_and_a_volume_with_a_grant(release: Release) -> None:

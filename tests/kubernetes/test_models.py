@@ -14,12 +14,12 @@ from keelfs.client.warmup.requests import PIECE_BYTES, CacheAction, name_of
 from keelfs.csi.secret import KEY_NAMESPACES, VOLUME_KEY, values
 from tests.examples.blocks import blocks_of
 from tests.examples.reader import follow
+from tests.kubernetes.guide_shell import READERS_OWN, in_shell
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
 from tests.kubernetes.harness.release import Release
 from tests.kubernetes.harness.site import ROOT
 from tests.kubernetes.mount_pods import ClaimMount, storage_class, wait_for_event
-from tests.kubernetes.test_guides import READERS_OWN, in_shell
 
 pytestmark = pytest.mark.soak
 

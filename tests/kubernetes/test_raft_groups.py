@@ -6,14 +6,13 @@ import json
 
 import pytest
 
+from tests.kubernetes.claims import copy_secret, new_class, volume_of, wait_until_gone
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_KEYS
 from tests.kubernetes.harness.namespace import Namespace, eventually, is_ready
 from tests.kubernetes.harness.release import STORE, Release
+from tests.kubernetes.meta_pods import PODS, lose_disk, wait_until_healthy, writing
 from tests.kubernetes.mount_pods import ClaimMount
-from tests.kubernetes.test_claims import volume_of
-from tests.kubernetes.test_claims_soak import copy_secret, new_class, wait_until_gone
-from tests.kubernetes.test_meta_cluster import PODS, lose_disk, wait_until_healthy, writing
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
 

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from keelfs.csi.parameters import quantity
+from tests.kubernetes.claims import from_snapshot, is_cut, new_class, snapshot, snapshots, volume_of, wait_for_event
 from tests.kubernetes.harness.api import Json
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.namespace import Namespace, eventually
@@ -16,8 +17,6 @@ from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.harness.snapshots import GROUP
 from tests.kubernetes.stand_ins.objects import SECRET_OF_CONTENT, at, prefixed
 from tests.kubernetes.stand_ins.provisioner import SWEEP_S
-from tests.kubernetes.test_claims import from_snapshot, is_cut, snapshot, snapshots, volume_of
-from tests.kubernetes.test_claims_soak import new_class, wait_for_event
 
 
 def outcome(namespace: Namespace, name: str) -> Json:

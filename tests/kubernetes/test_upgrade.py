@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.debian import run
+from tests.kubernetes.claims import from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
 from tests.kubernetes.harness import containers, snapshots
 from tests.kubernetes.harness.cluster import Kubernetes
 from tests.kubernetes.harness.control_plane import S3_KEYS
@@ -16,7 +17,6 @@ from tests.kubernetes.harness.namespace import eventually
 from tests.kubernetes.harness.release import STORE, Release
 from tests.kubernetes.harness.site import LIMIT_S
 from tests.kubernetes.mount_pods import ClaimMount
-from tests.kubernetes.test_claims import from_snapshot, is_cut, path_of, quotas, snapshot, volume_of
 from tests.releases import CHART, ROOT, releases
 
 _OTHER = "localhost/keelfs:other"

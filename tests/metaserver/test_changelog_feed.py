@@ -3,45 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import random
-import zlib
 
 import grpc
 import pytest
-from stream_peer import channel, ino_of, serving
+from stream_peer import ino_of, serving
 
-from keelfs.protos import admin_pb2, changelog_pb2, changelog_pb2_grpc, meta_pb2, raft_pb2
+from keelfs.protos import admin_pb2, changelog_pb2, meta_pb2, raft_pb2
+from tests.metaserver.feed_reader import DEADLINE_S, feed, records
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
-DEADLINE_S = 30.0
-
-
-@contextlib.asynccontextmanager
-async def feed(harness):
-    async with channel(harness.admin, harness.credentials, [("grpc.max_receive_message_length", -1)]) as opened:
-        yield changelog_pb2_grpc.ChangelogStub(opened)
-
-
-async def records(stub, count, after=0, digest=b""):
-    """The next ones, as a mirror gets them."""
-    found = []
-    call = stub.Follow(changelog_pb2.FollowRequest(after=after, digest=digest))
-    async with asyncio.timeout(DEADLINE_S):
-        async for batch in call:
-            raw = zlib.decompress(batch.records) if batch.deflated else batch.records
-            assert len(raw) == batch.size
-            got = changelog_pb2.Records.FromString(raw).records
-            if got:
-                assert (got[0].index, got[-1].index) == (batch.first, batch.last)
-            found += got
-            if len(found) >= count:
-                break
-    call.cancel()
-    return found
 
 
 async def changes(stub, count=None, **request):

@@ -14,8 +14,6 @@ from typing import Any
 
 import pytest
 from stream_peer import DEADLINE_S, Harness, Peer, ino_of, serving
-from test_proxies import Site
-from test_server_real_cluster import digests, grown
 
 from bench import cold_state, filled_volume
 from keelfs.core import keys
@@ -25,6 +23,8 @@ from keelfs.metaserver.store.errors import WouldBlock
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.prefetcher import Prefetcher
 from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.proxy_site import Site
+from tests.metaserver.raft_nodes import digests, grown
 from tests.waiting import until
 
 in_loop = pytest.mark.asyncio(loop_scope="session")

@@ -8,7 +8,6 @@ from pathlib import Path
 import grpc
 import pytest
 from stream_peer import Harness, serving
-from test_server_real_cluster import digests, grown
 
 from keelfs.base.exit_codes import ServerExitCode
 from keelfs.core import entry as ops
@@ -21,6 +20,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.server import run_server
 from keelfs.protos import admin_pb2, raft_pb2
 from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.raft_nodes import digests, grown
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -14,7 +14,6 @@ from types import SimpleNamespace
 
 import pytest
 from stream_peer import ino_of, serving
-from test_applier_images import Node, layered, other, pairs_of  # noqa: F401  # fixtures
 
 from keelfs.core import codec, keys, reads
 from keelfs.core.chain import NO_DIGEST
@@ -24,8 +23,9 @@ from keelfs.metaserver.store import disk_space, lmdb_store, marks, state_copy, s
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import admin_pb2
+from tests.metaserver.image_nodes import Node, layered, other, pairs_of
 
-# ruff: noqa: F811
+__all__ = ["layered", "other"]  # fixtures
 
 
 async def fill(node: Node, state_format: int = formats.NEWEST) -> None:

@@ -8,7 +8,6 @@ import grpc
 import pytest
 from mirrored import caught_up, copied, mirror_stub, state_of
 from stream_peer import channel, ino_of, serving
-from test_changelog_feed import feed, records
 
 from keelfs.core import invariants, keys, reads, volumes
 from keelfs.core.cluster import mirror
@@ -16,6 +15,7 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from tests.metaserver.feed_reader import feed, records
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

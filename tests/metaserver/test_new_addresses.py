@@ -10,7 +10,6 @@ import grpc
 import pytest
 from mirrored import copied, equal, mirror_stub
 from stream_peer import serving
-from test_server_real_cluster import digests, grown
 
 from keelfs.admin.node import cluster_view, reconnecting
 from keelfs.admin.node.free_ports import free_ports
@@ -26,6 +25,7 @@ from keelfs.core.cluster import mirror
 from keelfs.protos import admin_pb2, changelog_pb2
 from keelfs.raft import membership
 from keelfs.raft.membership import Addresses, Member
+from tests.metaserver.raft_nodes import digests, grown
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -5,24 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-import pytest_asyncio
 from stream_peer import DEADLINE_S
-from test_proxies import Site
-from test_server_real_cluster import Node, grown
 
 from keelfs.client.session import cache_lease, dialer, placement, receiver
 from keelfs.client.session.connector import Connector
 from keelfs.client.session.meta_client import MetaClient
 from keelfs.client.session.meta_stream import StreamEnd, StreamEnded, open_stream
 from keelfs.client.session.timeouts import Timeouts
-from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
-from keelfs.client.volume_url import VolumeUrl, parse_address
+from keelfs.client.volume_url import parse_address
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_session, proxied_sessions
 from keelfs.metaserver.proxy.link import ProxyLink
@@ -38,49 +34,13 @@ from keelfs.protos.framing import framed
 from keelfs.protos.lease_times import LEASE_S, TRUSTED_S
 from keelfs.protos.report_pb2 import MountReport
 from tests.logs import capture_logs
+from tests.metaserver.proxied_client import client, look, patient, site, state_at
+from tests.metaserver.proxy_site import Site
 from tests.waiting import until
 
+__all__ = ["patient", "site"]  # fixtures
+
 pytestmark = pytest.mark.asyncio(loop_scope="session")
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def site(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Site]:
-    async with grown(tmp_path_factory.mktemp("clients")) as nodes:
-        made = Site(nodes, "clients")
-        await made.leader.harness.make_volume(made.volume)
-        index = made.leader.server.leader_state._resources.store.index_applied  # noqa: SLF001
-        await until(lambda: all(node.server._applier.index_applied >= index for node in nodes), "the volume")  # noqa: SLF001
-        yield made
-
-
-@pytest.fixture(autouse=True)
-def patient() -> Iterator[None]:
-    """A busy machine must not change which node serves a client."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(proxied_sessions, "_LINK_S", DEADLINE_S)
-        patch.setattr(placement, "_FAR_S", math.inf)
-        yield
-
-
-@contextlib.asynccontextmanager
-async def client(site: Site, first: Node, node: str, review_s: float = 1000) -> AsyncIterator[MetaClient]:
-    certs = first.data.parent / "certs"
-    access = ConnectionSecurity(ClientTlsFiles(certs / "ca.crt", certs / "admin.crt", certs / "admin.key").context())
-    timeouts = Timeouts(stagger_s=DEADLINE_S, proxy_s=DEADLINE_S, review_s=review_s, return_s=review_s)
-    url = VolumeUrl.parse(f"keel://{first.listen}/{site.volume}")
-    meta = await MetaClient.connect(url, "test", access=access, node=node, timeouts=timeouts)
-    try:
-        yield meta
-    finally:
-        await meta.close()
-
-
-def look(meta: MetaClient) -> asyncio.Future[pb.Response]:
-    return meta.read(pb.Request(getattr=pb.GetAttr(ino=meta.root)))
-
-
-def state_at(proxy: Node) -> Any:
-    return proxy.server._leadership.proxy_state  # noqa: SLF001
 
 
 async def test_a_small_cluster_gets_no_proxies(site: Site) -> None:

@@ -19,8 +19,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from stream_peer import ino_of
-from test_proxies import Mount, Site, leader_answers, nodes, site  # noqa: F401
-from test_server_real_cluster import Node, grown
 
 from keelfs.metaserver.proxy import downlink, link, proxied_session, proxied_sessions, uplink
 from keelfs.metaserver.proxy.reattach_queue import ReattachQueue
@@ -34,13 +32,17 @@ from keelfs.protos.framing import CLIENT_FRAME_BYTES_MAX
 from keelfs.tls.certificates import make_client
 from keelfs.tls.contexts import TlsFiles, contexts_of
 from tests.metaserver.bare_stream import bare_stream
+from tests.metaserver.proxy_site import Mount, Site, leader_answers, nodes, site
+from tests.metaserver.raft_nodes import Node, grown
 from tests.waiting import until
+
+__all__ = ["nodes", "site"]  # fixtures
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
 @pytest.fixture
-def cluster(site: Site) -> Site:  # noqa: F811
+def cluster(site: Site) -> Site:
     return site
 
 
@@ -468,7 +470,7 @@ async def test_a_crowd_returns_only_after_the_time_that_vouching_takes(monkeypat
     assert max(count for _, count in returns) == proxied_sessions._RETURNS_PER_S  # the wait has earned no burst
 
 
-async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:  # noqa: F811
+async def test_an_ended_stream_is_freed_without_a_collection(site: Site, monkeypatch) -> None:
     monkeypatch.setattr("keelfs.metaserver.session.budgets.LEASE_S", 0)
     mount = await site.mount(proxy := site.followers[0])
     sessions = [*state_of(proxy).tables.all_sessions(), *site.leader.server.leader_state.sessions]

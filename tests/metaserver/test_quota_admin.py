@@ -8,10 +8,10 @@ import errno
 import grpc
 import pytest
 from stream_peer import ino_of, serving
-from test_server_admin import refused
 
 from keelfs.metaserver.replica.directory_paths import DirectoryPaths
 from keelfs.protos import admin_pb2, meta_pb2
+from tests.access.admin_calls import refused
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode

@@ -9,9 +9,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from test_proxied_clients import client, look, patient, state_at  # noqa: F401
-from test_proxies import Raw, Site
-from test_server_real_cluster import grown
 
 from keelfs.metaserver.port.client_port import FramedListener
 from keelfs.metaserver.proxy import proxied_sessions, reattach_queue
@@ -19,7 +16,12 @@ from keelfs.metaserver.proxy.reattach_queue import IDLE_SLOTS, RESERVE, SLOTS, R
 from keelfs.metaserver.session.streams import Stream
 from keelfs.protos import meta_pb2 as pb
 from tests.metaserver.bare_stream import bare_stream
+from tests.metaserver.proxied_client import client, look, patient, state_at
+from tests.metaserver.proxy_site import Raw, Site
+from tests.metaserver.raft_nodes import grown
 from tests.waiting import until
+
+__all__ = ["patient"]  # fixtures
 
 
 @pytest.fixture

@@ -20,18 +20,10 @@ from keelfs.metaserver.port.health import CLIENTS
 from keelfs.metaserver.port.ports import ADMIN_SERVICE
 from keelfs.protos import admin_pb2, meta_pb2
 from keelfs.protos.meta_pb2 import End
+from tests.access.admin_calls import refused
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 Code = grpc.StatusCode
-
-
-async def refused(call, *more):
-    """The status code of a refusal, its reason and errno, and `more` trailers."""
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await call
-    trailers = dict(caught.value.trailing_metadata())
-    assert caught.value.details()
-    return caught.value.code(), trailers["keelfs-reason"], int(trailers["keelfs-errno"]), *[trailers[name] for name in more]
 
 
 async def test_volumes_are_made_shown_and_refused_twice(tmp_path):

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from stream_peer import Peer, channel, ino_of
-from test_server_leases import scene
 
 from keelfs.core import entry as ops
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc
 from keelfs.protos import meta_pb2 as pb
+from tests.metaserver.leased_scene import scene
 
 
 async def batch(peer: Peer, *parents: int, **fields: Any) -> pb.CreateFiles:

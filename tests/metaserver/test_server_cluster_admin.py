@@ -10,12 +10,12 @@ import grpc
 import pytest
 from fake_cluster import CLUSTER_ID, cluster
 from stream_peer import serving
-from test_server_admin import refused
 
 from keelfs.metaserver.store import marks
 from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import ImageReader
 from keelfs.raft.log.disk import RealDisk
+from tests.access.admin_calls import refused
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

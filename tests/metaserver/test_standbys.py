@@ -13,8 +13,6 @@ from unittest.mock import Mock
 import pytest
 import pytest_asyncio
 from stream_peer import DEADLINE_S
-from test_proxied_clients import client, look, patient, site  # noqa: F401
-from test_proxies import Site
 
 from keelfs.client.session import placement
 from keelfs.client.session.meta_client import MetaClient
@@ -22,9 +20,13 @@ from keelfs.metaserver.port import client_port, standbys
 from keelfs.protocol.client_stream import ClientStream, Disconnected
 from keelfs.protos import meta_pb2 as pb
 from keelfs.protos.framing import PING, framed
+from tests.metaserver.proxied_client import client, look, patient, site
+from tests.metaserver.proxy_site import Site
 from tests.waiting import until
 
-# ruff: noqa: F811, SLF001
+__all__ = ["patient", "site"]  # fixtures
+
+# ruff: noqa: SLF001
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 

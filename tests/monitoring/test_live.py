@@ -28,7 +28,7 @@ import pytest
 from keelfs.admin.node.free_ports import free_ports
 from tests.cluster import VOLUME, Cluster, Process
 from tests.integration.object_servers import Processes, free_port
-from tests.integration.test_full_disk import fill, small_disk, write_and_sync
+from tests.kit.small_disk import fill, small_disk, write_and_sync
 from tests.monitoring.prometheus import Prometheus, fetch, promtool
 from tests.monitoring.rule_cases import promtool_test
 from tests.monitoring.shipped import BOARD, QUERIES, ROOT, RUNBOOK, commands

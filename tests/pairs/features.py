@@ -26,8 +26,8 @@ from tests import acl_text
 from tests.fuse.file_calls import EXCHANGE, KEEP_SIZE, PUNCH_HOLE, WHITEOUT, fallocate, name_file, rename
 from tests.fuse.inode_flags import APPEND, IMMUTABLE, NOATIME, NODUMP, OURS, get_flags, set_flags
 from tests.fuse.users import User, as_user, refusal_to
-from tests.integration import test_restore_drill
 from tests.integration.spills import spill
+from tests.kit import trees
 from tests.pairs.place import Place
 from tests.waiting import wait_for
 
@@ -640,7 +640,7 @@ def move(place: Place) -> Check:
 def seen(top: Path) -> dict[str, tuple[object, ...]]:
     """All that stays when a tree goes somewhere else and comes back: neither ctimes nor the times of directories."""
     found = {}
-    for name, (mode, uid, gid, size, blocks, mtime_ns, _, *rest) in test_restore_drill.seen(top).items():
+    for name, (mode, uid, gid, size, blocks, mtime_ns, _, *rest) in trees.seen(top).items():
         found[name] = (mode, uid, gid, *(() if stat.S_ISDIR(mode) else (size, blocks, mtime_ns)), *rest)
     return found
 

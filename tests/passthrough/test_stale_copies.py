@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import VOLUME, Cluster, reach_through
-from tests.fuse.test_fuse_grants import error_of
 from tests.integration.object_servers import Bucket
 from tests.integration.tcp_proxy import Proxy
+from tests.kit.outcomes import errno_of
 from tests.passthrough.backed import MIB, SIZE, contents, is_backed, open_backed
 from tests.waiting import wait_for
 
@@ -37,9 +37,9 @@ def test_a_revoked_mount_opens_nothing_and_its_copy_gets_no_new_bytes_until_it_h
     top = cluster.mount("revoked", "--passthrough", "1G", "--token-file", home / "token", url=url)
     with open(open_backed(top, top / "model"), "rb") as reader:
         cluster.keelfs("grant", "revoke", "team", url)
-        wait_for(lambda: error_of((top / "model").read_bytes) == errno.EACCES, "the revocation")
+        wait_for(lambda: errno_of((top / "model").read_bytes) == errno.EACCES, "the revocation")
         new = overwrite(there, old)
-        assert (error_of((top / "model").read_bytes), contents(reader.fileno())) == (errno.EACCES, old)
+        assert (errno_of((top / "model").read_bytes), contents(reader.fileno())) == (errno.EACCES, old)
         cluster.keelfs("grant", "add", "team", url)
         wait_for(lambda: contents(reader.fileno()) == new, "the copy to catch up", every_s=0.05)
         assert is_backed(top, reader.fileno())

@@ -17,6 +17,8 @@ from keelfs.client.session.tls import ClientTlsFiles, ConnectionSecurity
 from keelfs.client.volume_url import VolumeUrl
 from keelfs.core.cluster import catalog
 from keelfs.protos import admin_pb2
+from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import ATTR
 from keelfs.protos.referral import PORTS
 from keelfs.tls.certificates import make_missing
 from tests.access.granted import Site, secured
@@ -100,3 +102,8 @@ async def groups(directory: Path, count: int, *, spare: int = 0, **config: Any) 
         yield made
     finally:
         await made.close()
+
+
+async def mkdir(meta: MetaClient, name: bytes) -> int:
+    response = await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=name, mode=0o755)))
+    return int(ATTR.unpack(response.attr)[0])

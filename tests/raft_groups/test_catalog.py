@@ -12,7 +12,6 @@ import pytest
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
-from keelfs.client.session.meta_client import MetaClient
 from keelfs.core import keys
 from keelfs.core.access import grant as grants
 from keelfs.core.access import grant_table
@@ -27,16 +26,9 @@ from keelfs.metaserver.groups import original
 from keelfs.metaserver.mirror.other_cluster import CallFailed
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2, changelog_pb2, raft_pb2
-from keelfs.protos import meta_pb2 as pb
-from keelfs.protos.attr_layout import ATTR
 from tests.access.granted import secured
-from tests.raft_groups.in_process import Groups, groups
+from tests.raft_groups.in_process import Groups, groups, mkdir
 from tests.waiting import until
-
-
-async def mkdir(meta: MetaClient, name: bytes) -> int:
-    response = await meta.change(pb.Request(mkdir=pb.MkDir(parent=meta.root, name=name, mode=0o755)))
-    return int(ATTR.unpack(response.attr)[0])
 
 
 async def grant(cluster: Groups, one: Grant, *, at: int = 1) -> admin_pb2.AddGrantReply:

@@ -16,8 +16,7 @@ from keelfs.core.cluster import catalog
 from keelfs.core.errors import FsError
 from keelfs.metaserver.backup.archive import Archive
 from keelfs.objects.local_dir import LocalDir
-from tests.raft_groups.in_process import Groups, groups
-from tests.raft_groups.test_catalog import mkdir
+from tests.raft_groups.in_process import Groups, groups, mkdir
 from tests.waiting import DEADLINE_S, until
 
 

@@ -19,9 +19,9 @@ from keelfs.raft.consensus.upstream import LEADER
 from keelfs.raft.errors import ReplicationError
 from keelfs.raft.log.hard_state import HardState
 from keelfs.raft.log.raft_log import RaftLog
+from tests.sim.hazards import figure_8, ghosts, started
 from tests.sim.kv import Machine, Op
 from tests.sim.run import run_seed
-from tests.sim.test_sim_hazards import figure_8, ghosts, started
 from tests.sim.world import Violation
 
 SEEDS = 200

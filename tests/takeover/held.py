@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import errno
+import fcntl
 import json
 import mmap
 import os
@@ -18,6 +20,7 @@ from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.slots import DamagedRecords, Slots
 from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status
 from tests.cluster import Cluster
+from tests.kit.outcomes import errno_of
 from tests.takeover import mortal
 from tests.waiting import wait_for
 
@@ -135,3 +138,16 @@ def require_clean(cluster: Cluster) -> None:
     """fsck finds nothing wrong with the metadata, or with the objects that it refers to."""
     done = cluster.keelfs("fsck", "--deep", "--json", cluster.url, check=False)
     assert done.returncode == 0, json.dumps(json.loads(done.stdout or "{}"), indent=1) + done.stderr
+
+
+def attach(cluster: Cluster, below: str = "", *options: object) -> str:
+    """Attach a new volume at a directory of its name, and return that."""
+    name = f"v{os.urandom(4).hex()}"  # not a counter: modules that import this one get a second copy of it
+    cluster.keelfs("format", cluster.url_of(name), "--store", f"{cluster.store}{name}", "--group", 2, *options)
+    cluster.keelfs("volume", "attach", name, f"{cluster.url}/{Path(below, name)}")
+    return name
+
+
+def is_locked(path: Path) -> bool:
+    with path.open() as file:
+        return errno_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN

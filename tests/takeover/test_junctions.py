@@ -21,11 +21,11 @@ from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.slots import DamagedRecords, SlotRecord, Slots
 from keelfs.protos.lease_times import CACHED_S
-from tests.cluster import Cluster
-from tests.fuse.test_fuse_junctions import errno_of, frozen
-from tests.takeover.held import Held, Mortal, mounted
-from tests.takeover.test_kill_points import CASES, PACKED, Case, batch, die_at_steps, refused_batch
-from tests.takeover.test_load import work_while_killed
+from tests.cluster import Cluster, frozen
+from tests.kit.outcomes import errno_of
+from tests.takeover.held import Held, Mortal, attach, is_locked, mounted
+from tests.takeover.kill_points import CASES, PACKED, Case, batch, die_at_steps, refused_batch
+from tests.takeover.programs import work_while_killed
 from tests.waiting import let_pass, wait_for
 
 LIBC = ctypes.CDLL(None)  # the module mmap keeps a descriptor, whose close would wait
@@ -34,21 +34,8 @@ LIBC.mmap.restype = ctypes.c_void_p
 _numbers = itertools.count()
 
 
-def attach(cluster: Cluster, below: str = "", *options: object) -> str:
-    """Attach a new volume at a directory of its name, and return that."""
-    name = f"v{os.urandom(4).hex()}"  # not a counter: modules that import this one get a second copy of it
-    cluster.keelfs("format", cluster.url_of(name), "--store", f"{cluster.store}{name}", "--group", 2, *options)
-    cluster.keelfs("volume", "attach", name, f"{cluster.url}/{Path(below, name)}")
-    return name
-
-
 def require_clean(cluster: Cluster, volume: str) -> None:
     cluster.keelfs("fsck", "--deep", cluster.url_of(volume))
-
-
-def is_locked(path: Path) -> bool:
-    with path.open() as file:
-        return errno_of(fcntl.flock, file, fcntl.LOCK_EX | fcntl.LOCK_NB) == errno.EAGAIN
 
 
 def recorded(mount: Held) -> list[SlotRecord] | None:

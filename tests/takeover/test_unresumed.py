@@ -24,10 +24,9 @@ from keelfs.fuseclient.takeover.records import RECORDS_FILE, open_records
 from keelfs.fuseclient.takeover.tree import RecordedTree
 from keelfs.fuseclient.takeover.volume import RecordedVolume
 from keelfs.objects.ownership import record_key
-from tests.cluster import Cluster
-from tests.fuse.test_fuse_junctions import errno_of, frozen
-from tests.takeover.held import Held, Mortal, mounted
-from tests.takeover.test_junctions import attach, is_locked
+from tests.cluster import Cluster, frozen
+from tests.kit.outcomes import errno_of
+from tests.takeover.held import Held, Mortal, attach, is_locked, mounted
 from tests.waiting import wait_for
 
 

@@ -24,7 +24,7 @@ from tests import acl_text
 from tests.clouds.fake_store import Call
 from tests.cluster import Cluster, keelfs
 from tests.integration.object_servers import CREDENTIALS
-from tests.keelfs.test_cli_kinds_of_files import KINDS
+from tests.kit.file_kinds import KINDS
 from tests.kit.gate import Gate
 from tests.transfer.lake import MIB, Lake
 from tests.waiting import DEADLINE_S, wait_for

@@ -12,8 +12,8 @@ from keelfs.admin.fsck.source import LiveCluster
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import FsckExitCode
 from tests.cluster import Cluster
+from tests.fsck.checking import silent
 from tests.fsck.live.damage import damage
-from tests.fsck.test_fsck_corruptions import silent
 
 REPAIR = FsckOptions(repair=True, execute=True)
 

@@ -17,7 +17,7 @@ from keelfs.core import invariants
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.protos import meta_pb2 as pb
 from tests.cluster import VOLUME, Cluster, connect
-from tests.integration.test_many_inodes import make_files
+from tests.kit.many_files import make_files
 from tests.waiting import let_pass_async
 
 COUNT = int(os.environ.get("KEELFS_FSCK_INODES", "1000000"))

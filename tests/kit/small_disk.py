@@ -1,0 +1,58 @@
+"""Disks that a test can fill, and a write that notices it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+MIB = 1 << 20
+
+
+@contextmanager
+def small_disk(path: Path, size_mib: int, kind: str = "tmpfs") -> Iterator[Path]:
+    """A file system of its own, of this size: in memory, or an ext4 in a file beside it."""
+    path.mkdir()
+    if kind == "tmpfs":
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size_mib}m,mode=0700", "keelfs-test", path], check=True)
+    elif shutil.which("mkfs.ext4") is None or not os.path.exists("/dev/loop-control"):
+        pytest.skip("needs mkfs.ext4 and loop devices")
+    else:
+        image = path.with_suffix(".image")
+        with open(image, "xb") as file:
+            file.truncate(size_mib * MIB)
+        subprocess.run(["mkfs.ext4", "-q", "-m", "0", image], check=True)
+        subprocess.run(["mount", "-o", "loop", image, path], check=True)
+    try:
+        yield path
+    finally:
+        subprocess.run(["umount", "-l", path], check=True)
+
+
+def free_bytes(path: Path) -> int:
+    stat = os.statvfs(path)
+    return stat.f_bavail * stat.f_frsize
+
+
+def fill(disk: Path, leave: int) -> None:
+    """Take all of the disk but `leave` bytes."""
+    with open(disk / "ballast", "ab", buffering=0) as ballast, suppress(OSError):
+        while (more := free_bytes(disk) - leave) > 0:
+            ballast.write(bytes(min(more, MIB)))
+
+
+def write_and_sync(path: Path, data: bytes) -> None:
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
+    try:
+        while data:  # a write takes what fits, and the next one is refused
+            data = data[os.write(fd, data) :]
+        os.fsync(fd)
+    finally:
+        # What could not be stored is told by close as well; here fsync has told it.
+        with suppress(OSError):
+            os.close(fd)
