@@ -17,7 +17,7 @@ from keelfs.base.mount_table import mounted_at
 from keelfs.fuseclient.kernel import mount as m
 from keelfs.fuseclient.kernel.mount import MountError, MountOptions, check_mountpoint, mount, unmount
 
-HERE = Path(__file__).parent
+ROOT = Path(__file__).parents[2]
 
 
 def make_helper(directory: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
@@ -160,8 +160,8 @@ def test_the_mount_of_a_dead_process_is_named_and_can_be_removed(tmp_path: Path)
 
 AS_NOBODY = """
 import asyncio, os, sys
-sys.path[:0] = sys.argv[2:4]
-from toy_filesystem import ToyFilesystem
+sys.path.insert(0, sys.argv[2])
+from tests.kernel.toy_filesystem import ToyFilesystem
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.kernel.loop import KernelDriver
 from keelfs.fuseclient.kernel.mount import MountOptions, mount
@@ -211,7 +211,7 @@ def test_anybody_may_mount_through_the_helper(tmp_path: Path) -> None:
     path = tmp_path / "mnt"
     path.mkdir()
     os.chown(path, 65534, 65534)
-    server = [sys.executable, "-B", "-c", AS_NOBODY, str(path), str(HERE), str(HERE.parent.parent)]
+    server = [sys.executable, "-B", "-c", AS_NOBODY, str(path), str(ROOT)]
     done = subprocess.run(
         ["unshare", "-m", "sh", "-c", OPEN_DEVICE, str(tmp_path), *server],
         capture_output=True,

@@ -18,8 +18,8 @@ from tests.waiting import wait_for
 
 SERVER = """
 import asyncio, json, signal, sys
-sys.path[:0] = sys.argv[2:4]
-from toy_filesystem import ToyFilesystem
+sys.path.insert(0, sys.argv[2])
+from tests.kernel.toy_filesystem import ToyFilesystem
 from keelfs.base.errors import ClientError
 from keelfs.fuseclient.pyfuse3_driver import Pyfuse3Driver
 
@@ -39,7 +39,7 @@ async def main():
     print(json.dumps({**driver.stats(), "open": toy.open_files}), flush=True)
 
 try:
-    if sys.argv[4] == "uvloop":
+    if sys.argv[3] == "uvloop":
         import uvloop
         uvloop.run(main())
     else:
@@ -47,13 +47,13 @@ try:
 except ClientError as error:
     print("ClientError:", error)
 """
-HERE = Path(__file__).parent
+ROOT = Path(__file__).parents[2]
 
 
 class Served:
     def __init__(self, path: Path, loop: str) -> None:
         self.path = path
-        arguments = [sys.executable, "-c", SERVER, str(path), str(HERE), str(HERE.parent.parent), loop]
+        arguments = [sys.executable, "-c", SERVER, str(path), str(ROOT), loop]
         self.process = subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         self.out = self.process.stdout
@@ -161,5 +161,5 @@ def test_without_pyfuse3_the_error_says_what_to_install() -> None:
         "try: import keelfs.fuseclient.pyfuse3_driver\n"
         "except ClientError as error: print(error)\n"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=HERE.parent.parent)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
     assert "install '.[pyfuse3]'" in done.stdout
