@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import functools
 import os
 import re
 import socket
@@ -38,6 +39,7 @@ _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
 _HEADING = "## One create(), through the code"
 
 
+@functools.cache
 def names_in(path: Path) -> set[str]:
     """Every class and function of a file, by its dotted name."""
     found: set[str] = set()
@@ -47,7 +49,7 @@ def names_in(path: Path) -> set[str]:
             if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 found.add(prefix + node.name)
                 walk(node, f"{prefix}{node.name}.")
-            else:
+            elif not isinstance(node, ast.expr):
                 walk(node, prefix)
 
     walk(ast.parse(path.read_text()), "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import runpy
 import sys
@@ -45,9 +46,15 @@ def relative(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def faults_of_shape(path: Path) -> Iterator[str]:
-    text = path.read_text()
-    tree = ast.parse(text)
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ast.walk, but it skips expressions, which are most of the nodes and contain no statement."""
+    yield node
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.expr):
+            yield from statements(child)
+
+
+def faults_of_shape(path: Path, text: str, tree: ast.Module, nodes: list[ast.AST]) -> Iterator[str]:
     if path.stem in VAGUE:
         yield "name the noun it owns"
     if not ast.get_docstring(tree):
@@ -57,26 +64,39 @@ def faults_of_shape(path: Path) -> Iterator[str]:
     # It loses a cancellation that comes with the result (Python 3.11, gh-86296): a task that is to end goes on.
     if "asyncio.wait_for(" in text:
         yield "use asyncio.timeout"
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > FUNCTION_LINES_MAX:
                 yield f"{node.name} is {lines} lines long"
 
 
+@functools.cache
+def survey() -> tuple[list[str], set[str]]:
+    """Parse each module once. Returns the faults of their shapes, and the exceptions that have no base of ours."""
+    faults, roots = [], set()
+    for path in MODULES:
+        tree = ast.parse(text := path.read_text())
+        nodes = list(statements(tree))
+        faults += [f"{relative(path)}: {fault}" for fault in faults_of_shape(path, text, tree, nodes)]
+        classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
+        roots |= {node.name for node in classes if {"Exception", "ValueError"} & {ast.unparse(base) for base in node.bases}}
+    return faults, roots
+
+
 def test_files_and_functions_keep_their_shape() -> None:
-    assert [f"{relative(path)}: {fault}" for path in MODULES for fault in faults_of_shape(path)] == []
+    faults, _ = survey()
+    assert faults == []
 
 
 def test_each_package_has_one_base_for_its_exceptions() -> None:
-    classes = [node for path in MODULES for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ClassDef)]
-    roots = {node.name for node in classes if {"Exception", "ValueError"} & {ast.unparse(base) for base in node.bases}}
+    _, roots = survey()
     assert {name for name in roots if not name.startswith("_")} == BASES
 
 
 def test_the_state_machine_imports_no_library() -> None:
     """Replicas must compute the same, whatever is installed. import-linter can only forbid libraries by name."""
-    nodes = [node for path in (ROOT / "keelfs/core").rglob("*.py") for node in ast.walk(ast.parse(path.read_text()))]
+    nodes = [node for path in (ROOT / "keelfs/core").rglob("*.py") for node in statements(ast.parse(path.read_text()))]
     modules = {alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names}
     modules |= {node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)}
     assert {module.partition(".")[0] for module in modules} - sys.stdlib_module_names == {"keelfs"}
