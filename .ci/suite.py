@@ -1,6 +1,6 @@
 """`.ci/test [ARGUMENT...]`: runs all tests but the soak with pytest-xdist. The arguments go to pytest.
 
-- tests/groups.py says which tests share a worker, and which start first.
+- tests/groups.py says which tests share a worker, and in which order they start.
 - Each worker has its own mount namespace (tests/own_mounts.py).
 - The run has its own folder. Processes and mounts that the tests leave behind are ended and named, also after an interrupt.
 - Hypothesis tries the same examples each time, so that a failure comes from the change under test.
@@ -23,8 +23,8 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-#: More than there are cores, because many tests mostly wait: for elections, leases and timeouts.
-WORKERS: Final = min(2 * len(os.sched_getaffinity(0)) + 1, 12)
+#: More than there are cores: a test computes for about a quarter of its time. It waits for elections, leases and timeouts.
+WORKERS: Final = min(3 * len(os.sched_getaffinity(0)) + 1, 12)
 #: The run is stuck when no worker has reported anything for longer than any test's own time limit.
 STUCK_S: Final = 1500
 

@@ -99,7 +99,8 @@ def _path_of(item: pytest.Item) -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     shard = config.getoption("--shard")
     if hasattr(config, "workerinput") and shard is None:  # of xdist
-        items.sort(key=lambda item: groups.rank_of(_path_of(item)))
+        places = groups.places_of(map(_path_of, items))
+        items.sort(key=lambda item: places[_path_of(item)])
     cases: Counter[str] = Counter()
     for item in items:
         if (sampled := item.get_closest_marker("sampled")) and not item.get_closest_marker("soak"):

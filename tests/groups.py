@@ -8,6 +8,7 @@ A group runs on one worker, in order. Each file is a group, because its tests ma
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from typing import Final
 
 #: What mounts for real: every test whose file begins so.
@@ -54,8 +55,8 @@ SHARED: Final = ("kubernetes/", "gateway/")
 #: Each test of these files is a group: the tests are long and share nothing.
 SPLIT: Final = ("test_docs_examples.py",)
 
-#: What starts first, so that no long group is left for the end. The rest follows; its groups are short.
-FIRST: Final = (
+#: The tests that mostly wait, for processes and their timers. The longest groups come first, so that none is left for the end.
+WAITING: Final = (
     "kubernetes/",
     "pairs/",
     "system/",
@@ -77,6 +78,8 @@ FIRST: Final = (
     "ecosystem/",
     "bench/",
 )
+#: The run ends with files that compute, because these are short.
+_WAITING_END: Final = 0.85
 
 
 def group_of(path: str, test: str) -> str:
@@ -85,9 +88,13 @@ def group_of(path: str, test: str) -> str:
     return next((folder for folder in SHARED if path.startswith(folder)), path)
 
 
-def rank_of(path: str) -> int:
-    """Lower ranks start earlier."""
-    return next((rank for rank, start in enumerate(FIRST) if path.startswith(start)), len(FIRST))
+def places_of(paths: Iterable[str]) -> dict[str, float]:
+    """When each file starts, from 0 to 1. Files that wait alternate with files that compute, so that no core is idle."""
+    ranks = {path: next((rank for rank, start in enumerate(WAITING) if path.startswith(start)), None) for path in paths}
+    waiting = sorted((path for path, rank in ranks.items() if rank is not None), key=ranks.__getitem__)
+    computing = [path for path, rank in ranks.items() if rank is None]
+    places = {path: number / len(computing) for number, path in enumerate(computing)}
+    return places | {path: _WAITING_END * number / len(waiting) for number, path in enumerate(waiting)}
 
 
 if __name__ == "__main__":

@@ -123,7 +123,13 @@ def test_a_stuck_run_is_ended_and_its_test_is_named(suite: Callable[..., subproc
 
 
 def test_the_groups_name_tests_that_exist() -> None:
-    assert [path for path in (*groups.SHARED, *groups.SPLIT, *groups.FIRST) if not (ROOT / "tests" / path).exists()] == []
+    assert [path for path in (*groups.SHARED, *groups.SPLIT, *groups.WAITING) if not (ROOT / "tests" / path).exists()] == []
+
+
+def test_files_that_wait_alternate_with_files_that_compute() -> None:
+    first, last = groups.WAITING[0], groups.WAITING[-1]
+    places = groups.places_of(["a", "b", f"{last}c", f"{first}d"])
+    assert sorted(places, key=places.__getitem__) == ["a", f"{first}d", f"{last}c", "b"]
 
 
 def test_the_shards_have_each_test_once_and_equal_lengths() -> None:
