@@ -56,6 +56,12 @@ def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new leader in this process hardly waits for earlier sessions. Only for tests whose clients hold no exclusive lease."""
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)
+
+
+@pytest.fixture
 def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
     """`-d` and `keelfs up` start the installed program, not a fork of the zygote."""
     monkeypatch.setenv(REAL, "1")

@@ -17,7 +17,7 @@ from lease_scene import Mount, Scene, scene
 from local_mount import USER
 
 from keelfs.base.errors import FsError
-from keelfs.client.lease import demand, local_state
+from keelfs.client.lease import demand, local_state, packer
 from keelfs.client.operations import FATTR_CTIME, FATTR_MODE, LockRange
 from keelfs.client.session.events import RECONNECTED
 from keelfs.core import footprint, reads
@@ -131,7 +131,9 @@ async def test_a_file_that_was_opened_under_a_lease_outlives_its_name(both: Scen
 
 
 @pytest.mark.parametrize("leaves_by", ["recall", "unlink"])
-async def test_a_listing_from_before_the_lease_does_not_undo_a_write(both: Scene, leaves_by: str) -> None:
+async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
+    both: Scene, leaves_by: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The service listed a new file without its commit, and the file left the lease before the answer came. The service's
     version of the create is above the local one of the commit, so the mount kept the size 0."""
     one, data = both.one, bytes(9000)
@@ -147,6 +149,7 @@ async def test_a_listing_from_before_the_lease_does_not_undo_a_write(both: Scene
     await one.take("d")
     await one.write("d/first", data)  # fetches slice numbers, so that the next commit does not wait for the service
     await one.sync()
+    monkeypatch.setattr(packer, "UPLOAD_S", 0.5)  # the create waits so long for its data
     both.store.open.clear()  # keeps the commit in the journal
     await one.write("d/f", data)
     ino = await one.ino("d/f")

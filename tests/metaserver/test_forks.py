@@ -37,6 +37,8 @@ from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import meta_pb2 as pb
 from tests.waiting import until
 
+pytestmark = pytest.mark.usefixtures("short_grace")
+
 N1 = complete(name="n1", listen="127.0.0.1:100")
 COUNT = 1 << 16
 

@@ -36,7 +36,7 @@ from keelfs.protos.lease_times import LEASE_S
 from tests.backup.archived import ask
 from tests.waiting import let_pass_async, until
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
 async def test_a_mirror_follows_through_restarts_and_serves_reads(tmp_path):

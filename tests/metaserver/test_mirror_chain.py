@@ -18,7 +18,7 @@ from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
 from tests.integration.tcp_proxy import Proxy
 from tests.waiting import until
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
 async def readers(harness):

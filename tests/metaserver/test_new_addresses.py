@@ -28,7 +28,7 @@ from keelfs.raft.membership import Addresses, Member
 from tests.metaserver.raft_nodes import digests, grown
 from tests.waiting import until
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
 def put_at(node, addresses=None):

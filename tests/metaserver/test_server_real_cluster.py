@@ -21,7 +21,7 @@ from tests.kit.endless_reads import make_endless
 from tests.metaserver.raft_nodes import digests, grown
 from tests.waiting import until
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.usefixtures("short_grace")]
 
 
 async def test_a_session_outlives_its_leader_and_every_op_happens_once(tmp_path):
