@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from keelfs.core import entry as ops
 from keelfs.core import reads
+from keelfs.core.entry import Result
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
@@ -78,3 +80,26 @@ async def settle(condition) -> None:
             return
         await asyncio.sleep(0)
     raise AssertionError("never came true")
+
+
+class SlowLog:
+    """A replicator whose entries land when the test says so."""
+
+    busy = False
+
+    def __init__(self) -> None:
+        self.proposed: list[tuple[bytes, object, Callable]] = []
+        self.flushes = 0
+
+    def submit(self, payload, hint, done):
+        self.proposed.append((payload, hint, done))
+
+    def flush(self):
+        self.flushes += 1
+
+    def land(self, at=-1):
+        _, hint, done = self.proposed[at]
+        done([Result(first=item.seq) for item in hint.items])
+
+    def fail(self, error, at=-1):
+        self.proposed[at][2](error)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
 
 import pytest
 from instant_log import settle
@@ -17,31 +16,9 @@ from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
+from tests.metaserver.instant_log import SlowLog
 
 OP = ops.CloseSession(1, False)
-
-
-class SlowLog:
-    """A replicator whose entries land when the test says so."""
-
-    busy = False
-
-    def __init__(self) -> None:
-        self.proposed: list[tuple[bytes, object, Callable]] = []
-        self.flushes = 0
-
-    def submit(self, payload, hint, done):
-        self.proposed.append((payload, hint, done))
-
-    def flush(self):
-        self.flushes += 1
-
-    def land(self, at=-1):
-        _, hint, done = self.proposed[at]
-        done([Result(first=item.seq) for item in hint.items])
-
-    def fail(self, error, at=-1):
-        self.proposed[at][2](error)
 
 
 class Clock:
