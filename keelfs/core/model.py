@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import enum
 import stat
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple, NewType
 
 Ino = NewType("Ino", int)
@@ -64,7 +66,7 @@ FIRST_COOKIE: Final = 3
 #: The type of an entry that names a directory.
 DIRECTORY_TYPE: Final = stat.S_IFDIR >> 12
 _REGULAR: Final = stat.S_IFREG >> 12
-_SYMLINK: Final = stat.S_IFLNK >> 12
+SYMLINK_TYPE: Final = stat.S_IFLNK >> 12
 
 
 class Inode(NamedTuple):
@@ -103,12 +105,13 @@ class Inode(NamedTuple):
 
     @property
     def is_symlink(self) -> bool:
-        return self.mode >> 12 == _SYMLINK
+        return self.mode >> 12 == SYMLINK_TYPE
 
 
-#: The position of each field. Changing `fields[AT.size]` in a list, and making an Inode of that, takes a third of the time of
+#: The position of each field. Changing `fields[AT.size]` in a list, and calling `inode_from`, takes a quarter of the time of
 #: _replace.
 AT: Final = Inode._make(range(len(Inode._fields)))
+inode_from: Final[Callable[[list[int]], Inode]] = partial(tuple.__new__, Inode)
 
 
 class Dentry(NamedTuple):

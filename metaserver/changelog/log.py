@@ -17,10 +17,10 @@ import asyncio
 import time
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from keelfs.base.events import News, wait_at_most
 from keelfs.core.entry import Item, Result
 from keelfs.core.model import Inode, SessionRecord
 from keelfs.metaserver.changelog import block
@@ -63,6 +63,8 @@ class Fresh(NamedTuple):
     errnos: list[int]
     numbers: list[int]
     unchanged: list[int]
+    step_numbers: list[int]
+    unchanged_steps: list[int]
     facts: list[changelog_pb2.HistoryFact]
     counters: tuple[int, ...]
     shows_damage: bool
@@ -107,8 +109,8 @@ class Changelog:
         self._writing: list[Fresh] = []
         self._last = block.START
         self._restart: Point | None = None
-        self._news = asyncio.Event()  # these two never stay set
-        self._hurried = asyncio.Event()
+        self._news = News()
+        self._hurried = News()
         self._urgent = 0
         self.pending_bytes = 0
 
@@ -143,6 +145,7 @@ class Changelog:
         errnos: list[int] = []
         numbers: list[int] = []
         unchanged: list[int] = []
+        steps: list[Any] = []  # their inodes
         for result in results:
             inode: Any = result[_INODE]
             if inode is None:
@@ -154,6 +157,8 @@ class Changelog:
             else:
                 if inode[_VERSION] != version or result.again:
                     unchanged.append(len(numbers))
+                elif result.parts:
+                    steps += [part[_INODE] for part in result.parts]
                 numbers.append(inode[_INO])
         self._pending.append(
             Fresh(
@@ -166,6 +171,8 @@ class Changelog:
                 errnos,
                 numbers,
                 unchanged,
+                steps and [inode[_INO] for inode in steps],
+                steps and [at for at, inode in enumerate(steps) if inode[_VERSION] != version],
                 self.history.learn(index, items, results),
                 counters,
                 shows_damage,
@@ -173,7 +180,7 @@ class Changelog:
         )
         self._last = Point(index, digest)
         self.pending_bytes += len(payload) + _RECORD_OVERHEAD
-        _wake(self._news)
+        self._news.tell()
 
     def restart(self, base: Point, sessions: Iterable[SessionRecord]) -> None:
         """Start again from `base`, because the state was replaced. The records before it are not available. No `write` may be
@@ -182,7 +189,7 @@ class Changelog:
         self.pending_bytes = 0
         self._last = self._restart = base
         self.history.begin(sessions)
-        _wake(self._news)
+        self._news.tell()
 
     def freeze(self) -> None:
         """Include everything appended so far in the next `write`."""
@@ -269,22 +276,22 @@ class Changelog:
     async def news(self, after: int, timeout_s: float) -> None:
         """Return when there is a record after `after`, or after the timeout."""
         if self._last.index <= after:
-            await _wait(self._news, timeout_s)
+            await wait_at_most(self._news, timeout_s)
 
     async def gather(self, after: int, timeout_s: float) -> None:
         """Wait for more records after `after`, until the timeout or until one of them is needed at once (`hurry`)."""
         if self._urgent <= after:
-            await _wait(self._hurried, timeout_s)
+            await wait_at_most(self._hurried, timeout_s)
 
     def hurry(self) -> int:
         """Send readers everything at once, because a client at a mirror is waiting. Returns the index of the newest record."""
         self._urgent = self._last.index
-        _wake(self._hurried)
+        self._hurried.tell()
         return self._urgent
 
     def close(self) -> None:
         """Wake all waiting readers."""
-        _wake(self._news)
+        self._news.tell()
 
     # --- internals ---
 
@@ -332,6 +339,9 @@ def _encode(run: Sequence[Fresh]) -> bytes:
             record.errnos.extend(one.errnos)
         if one.unchanged:
             record.unchanged.extend(one.unchanged)
+        if one.step_numbers:
+            record.step_numbers.extend(one.step_numbers)
+            record.unchanged_steps.extend(one.unchanged_steps)
         if one.counters:
             record.counters.extend(one.counters)
         if one.shows_damage:
@@ -368,15 +378,3 @@ def _piece(head: block.BlockHeader, read: Callable[[], bytes], after: int) -> Re
     start = next(at for at, one in enumerate(records) if one.index > after)
     raw = changelog_pb2.Records(records=records[start:]).SerializeToString()
     return RecordBatch(records[start - 1].digest, records[start].index, head.after, raw, False, len(raw))
-
-
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
-    with suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-
-
-def _wake(event: asyncio.Event) -> None:
-    """Wake those that wait now, and nobody who comes later."""
-    event.set()
-    event.clear()

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import abc
 import asyncio
-import contextlib
 import errno
-from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
+from keelfs.base.events import wait_at_most
 from keelfs.base.log import get_logger
 from keelfs.base.paced import paced
 from keelfs.core import keys, reads
@@ -35,14 +34,25 @@ SURVEY_S: Final = 10.0
 PREFIXES: Final = (keys.RAFT_GROUP, keys.PLACE, keys.GRANTS, keys.BACKUPS)
 
 
+class GroupLeader(Protocol):
+    """The part of a leader's state that the catalog uses."""
+
+    writes: Writes
+
+    def cpu_share(self) -> float: ...
+
+    async def wait_for_proxies(self) -> None:
+        """Return when the proxies have applied all that this leader has."""
+
+
 class Catalog(abc.ABC):
     """For one leadership. `load`: as of the last survey."""
 
-    def __init__(self, resources: ServerResources, writes: Writes, cpu_share: Callable[[], float]) -> None:
+    def __init__(self, resources: ServerResources, leader: GroupLeader) -> None:
         self._resources = resources
         self._txn = resources.store
-        self._writes = writes
-        self._cpu_share = cpu_share
+        self._writes = leader.writes
+        self._leader = leader
         self.calls: Final = GroupCalls(resources)
         self.load = admin_pb2.GroupLoad()
 
@@ -104,11 +114,9 @@ class Catalog(abc.ABC):
         """Measure the load and correct the places, after each SURVEY_S and when `now` is set."""
         unused: set[str] = set()  # reserved names without a volume, at the survey before
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(SURVEY_S):
-                    await now.wait()
+            await wait_at_most(now, SURVEY_S)
             now.clear()
-            self.load.cpu = self._cpu_share()
+            self.load.cpu = self._leader.cpu_share()
             unused = await self._review_volumes(unused)
 
     async def _review_volumes(self, were_unused: set[str]) -> set[str]:

@@ -4,7 +4,7 @@ The replicator calls `switch` on the event loop whenever the role changes. Each 
 in quick succession stay in order. The source of a mirror first asks its mirrors who owns the data (mirror/promotion.py),
 and then serves.
 
-Everything that must not outlive a leadership belongs to its LeaderState object. This alone protects against late callbacks. New
+Everything that must not outlive a leadership belongs to its ElectedState. This alone protects against late callbacks. New
 streams get their handler from `current`, or from `proxy`. A node becomes a proxy when the first mount asks for that.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from keelfs.base.clock import Alarm
@@ -23,6 +23,7 @@ from keelfs.core.cluster import mirror, positions, succession
 from keelfs.core.entry import EndMirror, Item, MirrorSource, Result, TurnMirror
 from keelfs.core.errors import CorruptState
 from keelfs.metaserver.leader.leader_state import LeaderState
+from keelfs.metaserver.leader.mirror_state import MirrorState
 from keelfs.metaserver.leader.proxy_state import ProxyState
 from keelfs.metaserver.leader.serving_state import ServingState
 from keelfs.metaserver.mirror import promotion
@@ -34,7 +35,6 @@ from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.serving.session_streams import SessionStreams
 from keelfs.metaserver.session.endings import STARTING, STOPPING, Ending
 from keelfs.protos.meta_pb2 import End
-from keelfs.raft.api import ClusterControl
 from keelfs.raft.errors import NotLeader, ReplicationError, Stopped
 from keelfs.raft.membership import Member
 
@@ -46,28 +46,21 @@ _REPLACED: Final = Ending(End.UNAVAILABLE, "starting", "this node has replaced i
 
 
 class Leadership:
-    """`leader_state` is None while this node does not lead. `on_change` is called after each change."""
+    """`leader_state` is None while this node does not lead. `changed` is set after each change."""
 
-    def __init__(
-        self,
-        resources: ServerResources,
-        applier: Applier,
-        cluster: ClusterControl | None,
-        on_change: Callable[[], None] = lambda: None,
-    ) -> None:
-        """`cluster`: None on a single node."""
+    def __init__(self, resources: ServerResources, applier: Applier) -> None:
         self._resources = resources
         self._applier = applier
         self._index_at_start = 0
-        self.cluster: Final = cluster
+        self.cluster: Final = resources.cluster
         self._name = resources.config.name
-        self._on_change = on_change
+        self.changed: Final = asyncio.Event()
         self._closed: Ending | None = STARTING
         self._past: list[ServingState] = []
         self._asking = BackgroundTasks()  # the mirrors, before a leadership begins
         self._renewal = Alarm(lambda: self._change(leading=True))  # of the current leadership
         self.opened_s: float | None = None  # when the state was recovered; None: not yet
-        self.leader_state: LeaderState | None = None
+        self.leader_state: LeaderState | MirrorState | None = None
         self.proxy_state: ProxyState | None = None
         self.leaderships = 0  # how many have begun: a generation number
 
@@ -80,14 +73,13 @@ class Leadership:
 
     def source_report(self) -> SourceReport | None:
         """The latest status from this mirror's source. None if this cluster is no mirror or another node leads it."""
-        follower = self.leader_state.mirroring.follower if self.leader_state is not None else None
-        return follower.source_report if follower is not None else None
+        return self.leader_state.follower.source_report if isinstance(self.leader_state, MirrorState) else None
 
     def current(self) -> SessionStreams | Ending:
         """The handler for client streams, or the reason why this node does not serve."""
         if self._closed is not None:
             return self._closed
-        return self.leader_state.streams if self.leader_state is not None else self.elsewhere()
+        return self.leader_state.stream_handler if self.leader_state is not None else self.elsewhere()
 
     def may_proxy(self) -> bool:
         """Whether nodes that do not lead may serve mounts."""
@@ -101,7 +93,7 @@ class Leadership:
             self.proxy_state = ProxyState(self._resources, self.cluster)
             self.proxy_state.begin()
             self._subscribe()
-        return self.proxy_state.streams if self.proxy_state is not None else None
+        return self.proxy_state.stream_handler if self.proxy_state is not None else None
 
     def may_stand_by(self, session: int, secret: bytes) -> bool:
         """Whether this node could take over the mount of this session."""
@@ -113,7 +105,7 @@ class Leadership:
 
     def downlinks(self) -> Downlinks | None:
         """What takes the links of proxies now."""
-        return self.leader_state.downlinks if self.leader_state is not None else None
+        return self.leader_state.downlinks if isinstance(self.leader_state, LeaderState) else None
 
     def elsewhere(self) -> Ending:
         """The ending for streams at a node that does not lead."""
@@ -158,7 +150,7 @@ class Leadership:
                 self._begin()
         except Exception as error:
             self._resources.on_fatal(error)
-        self._on_change()
+        self.changed.set()
 
     async def _ask_and_begin(self) -> None:
         """Ask the mirrors whether one has been promoted, then serve. After a promotion, this cluster is fenced."""
@@ -204,7 +196,8 @@ class Leadership:
         is_recent = self._applier.index_applied > self._index_at_start  # an entry from before the start may be days old
         if self._applier.last_wall_ns and is_recent:
             self._resources.time.continue_from(self._applier.last_wall_ns)
-        leader_state = LeaderState(self._resources)
+        source = mirror.find(self._resources.store)
+        leader_state = LeaderState(self._resources) if source is None else MirrorState(self._resources, source)
         leader_state.begin()
         self.leader_state = leader_state
         self._subscribe()

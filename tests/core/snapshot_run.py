@@ -33,7 +33,7 @@ XATTRS = [b"user.a", b"user.ab"]
 LISTS = ["u::rwx,u:1000:r--,g::rwx,m::rwx,o::---", "u::rw-,g::r--,g:7:rwx,m::rwx,o::r--", "u::rwx,g::r-x,o::r-x"]
 #: Mode, offset and length of a Fallocate.
 RANGES = [(0, 0, 4 * CHUNK_BYTES), (fallocate.ZERO_RANGE, 5, 10), (fallocate.COLLAPSE_RANGE, 4096, CHUNK_BYTES - 4096)]
-NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFiles)
+NEED_SESSION = (e.CommitSlices, e.CompactChunk, e.Repack, e.AllocateIds, e.SetLock, e.CancelLock, e.Clone, e.CreateFile, e.Run)
 Copy = dict[bytes, tuple[Any, ...]]
 
 

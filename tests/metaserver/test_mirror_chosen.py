@@ -35,7 +35,7 @@ class Site:
         self.chosen = self.made(e.MkDir(self.world.root, b"chosen", 0o755, 0, ROOT))
         store = mirror.MirrorStoreRecord("file:///own", 1, 1, whole=True, only=(f"vol/{self.chosen}",))
         self.world.txn.put(keys.MIRROR, mirror.encode(mirror.Mirror(1, bytes(16), 1, "id", "host:1", store=store)))
-        self.copying = Copying(self.world.txn, None, None, lambda: 1)  # type: ignore[arg-type]
+        self.copying = Copying(self.world.txn, None, None, 1)  # type: ignore[arg-type]
         self.position = self.copying.arrived(0).position
         self.copied: set[int] = set()
         self.looks = 0
@@ -231,8 +231,8 @@ def test_a_batch_brings_the_slices_of_its_chosen_files() -> None:
     first = site.world.do(e.AllocateIds(e.INODE_IDS, 3)).first
     places = enumerate(zip((site.world.root, site.chosen, site.chosen), NAMES, strict=True))
     files = [
-        e.NewFile(parent, 0o644, 0, None, None, None, name, first + at, 0, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))
+        e.CreateFile(parent, name, 0o644, 0, ROOT, first + at, 0, 0, 0, e.NewSlice(0, 0, 7 + at, SIZE, 0, SIZE))
         for at, (parent, name) in places
     ]
-    site.record(e.CreateFiles(tuple(files), ROOT))
+    site.record(e.Run(tuple(files), (0, 0, 0)))
     assert site.copying.arrived(site.position).slices == [8, 9]

@@ -99,7 +99,7 @@ async def test_a_survey_that_ends_while_a_limit_is_set_allows_no_lease(tmp_path:
     async with scene(tmp_path) as one:
         leader_state, volume = one.harness.server.leader_state, one.mine.attached.volume_id
         async with leader_state.leasing.suspended(volume):
-            await leader_state.background.limit_survey.look()
+            await leader_state.limit_survey.look()
             assert (await one.mine.mkdir(b"meanwhile"))[1] is False
         assert (await one.mine.mkdir(b"later"))[1] is True
 
@@ -322,7 +322,9 @@ def in_one_turn(harness: Harness, *sent: tuple[Mount, pb.Request]) -> None:
     leader = harness.server.leader_state
     for peer, request in sent:
         session = leader.sessions.get(peer.attached.session)
-        leader.streams.take(session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString())
+        leader.stream_handler.take(
+            session, session.stream, pb.ClientFrame(requests=[request.SerializeToString()]).SerializeToString()
+        )
 
 
 async def test_a_late_change_conflicts_with_one_that_is_not_applied_yet(short_lease: None, held: Scene) -> None:
