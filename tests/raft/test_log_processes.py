@@ -25,7 +25,8 @@ WRITER = textwrap.dedent(
     """
     import asyncio, sys
     from keelfs.raft.local import LocalOptions, LocalReplicator
-        from keelfs.raft.log.wal import WalOptions
+    from keelfs.raft.log.wal import WalOptions
+    from tests.raft.fixed_policy import FixedPolicy
 
     class State:
         index_applied = index_durable = 0
