@@ -33,7 +33,7 @@ class NoQuorum(OutcomeUnknown):
 
 
 class Barrier:
-    """The read barrier of one leadership (leader/leader_state.py). Use it on the event loop only. `on_fatal` is called with a
+    """The read barrier of one leadership (leader/elected_state.py). Use it on the event loop only. `on_fatal` is called with a
     bug in a callback."""
 
     def __init__(

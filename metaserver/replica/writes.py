@@ -16,7 +16,7 @@ Rules
  - An operation that is sent again may have taken effect already. It is never refused here, so that it gets its first result.
  - A refusal because of damage is returned only after a majority is known to have the same damage. If only this node has it, the
    node stops before that, and the operation has taken effect on the others.
- - There is one object per leadership (leader/leader_state.py). After `end` nothing more is submitted.
+ - There is one object per leadership (leader/elected_state.py). After `end` nothing more is submitted.
 """
 
 from __future__ import annotations

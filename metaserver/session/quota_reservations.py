@@ -72,7 +72,7 @@ class ReservingMounts(Protocol):
 
 
 class Reservations:
-    """All quota reservations. One object per leadership (leader/leader_state.py)."""
+    """All quota reservations. One object per leadership (leader/leader_tables.py)."""
 
     def __init__(self, txn: ReadTxn, clock: Callable[[], float], clock_ns: Callable[[], int], mounts: ReservingMounts) -> None:
         self._txn = txn

@@ -55,7 +55,7 @@ def _field(name: str) -> Any:
 
 
 class Upstream(SyncObj):  # type: ignore[misc]  # pysyncobj is untyped
-    """SyncObj with our log and send function. One thread; it has no clock, socket, file or random numbers of its own."""
+    """SyncObj with our send function, next to our log. One thread; no clock, socket, file or random numbers of its own."""
 
     def __init__(self, name: str, raft_log: RaftLog, send: Callable[[str, Message], bool], commit_index: int) -> None:
         """`commit_index`: the last index that the state machine has applied, which is therefore committed."""

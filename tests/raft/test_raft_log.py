@@ -1,4 +1,4 @@
-"""The log as the consensus code sees it: log, term and vote, members, and pysyncobj's view of them."""
+"""The log as the consensus code sees it: log, term and vote, and members."""
 
 from __future__ import annotations
 
