@@ -39,7 +39,7 @@ from keelfs.client.files.set_aside import SetAsideFiles, SetAsideList
 from keelfs.client.filesystem import FileSystem
 from keelfs.client.group.settings import GroupSettings, seed_of
 from keelfs.client.junctions.routing import Junctions
-from keelfs.client.junctions.volumes import TreeLog, VolumeClient
+from keelfs.client.junctions.volumes import AttachedVolumes, TreeLog, VolumeClient
 from keelfs.client.lease.packer import Packer
 from keelfs.client.lease.router import Router
 from keelfs.client.operations import Operations
@@ -56,7 +56,7 @@ from keelfs.objects import ownership
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.codec import Codec
 from keelfs.objects.key_source import KeySource
-from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStore, ObjectStoreError, store_errors
+from keelfs.objects.object_store import NoCredentials, ObjectDenied, ObjectStoreError, store_errors
 from keelfs.objects.ownership import NotOwner, OwnerId
 from keelfs.objects.stores import is_local
 from keelfs.objects.volume_settings import Durability, VolumeSettings
@@ -188,7 +188,9 @@ async def start_background(
     if not read_only:
         keep_running(stack, watch_owner(meta, parts.store, config.url.volume))
     if not read_only and meta.terms.read_write:
-        stack.push_async_callback(_start_deletes(config, meta, parts.store).close)
+        deletes = DeleteWorker(meta, parts.store, meta.settings.objects(config.url.volume), meta.settings.block_bytes)
+        meta.events.deletes_waiting.subscribe(deletes.wake)
+        keep_running(stack, deletes.run())
 
 
 def cross_junctions(
@@ -238,7 +240,7 @@ def cross_junctions(
             await own_log.recover(own_parts.data, own_parts.keyring, files)
             return VolumeClient(meta, files, operations, own_stack.pop_all().aclose)
 
-    junctions = Junctions(top, start, tree_log)
+    junctions = Junctions(AttachedVolumes(top, start, tree_log))
 
     async def close() -> None:
         await junctions.volumes.close()
@@ -246,20 +248,6 @@ def cross_junctions(
 
     stack.push_async_callback(close)
     return junctions
-
-
-def _start_deletes(config: ClientConfig, meta: MetaClient, store: ObjectStore) -> DeleteWorker:
-    deletes = DeleteWorker(
-        meta,
-        store,
-        meta.settings.objects(config.url.volume),
-        meta.settings.block_bytes,
-        owner_id=lambda: OwnerId(meta.attachment.cluster, meta.settings.uuid),
-        sessions=lambda: meta.dialer.placement.sessions,
-    )
-    meta.events.deletes_waiting.subscribe(deletes.wake)
-    deletes.start()
-    return deletes
 
 
 _LOCAL_ADVICE: Final = (
@@ -337,16 +325,9 @@ async def _data_path(
         raise ClientError(f"the volume cannot be mounted with these settings: {error}", exit_code=ExitCode.USAGE) from error
     cache = await open_cache(config.cache, meta, stack, config.cache_owner) if config.has_cache(meta.settings) else None
     group = await _join_group(config, meta, store, settings, cache, stack, place, is_proven)
+    service = MetaSliceService(meta, reservation)
     data = StoreDataPath(
-        store,
-        MetaSliceService(meta, reservation),
-        settings,
-        cache=cache,
-        urls=store.urls,
-        log=write_log,
-        group=group,
-        shares=config.shares,
-        now_ns=meta.time.now_ns,
+        store, service, settings, cache=cache, urls=store.urls, log=write_log, group=group, shares=config.shares
     )
     if isinstance(meta.router, Router):
         meta.router.pack_with(

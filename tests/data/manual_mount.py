@@ -16,14 +16,12 @@ from tests.contracts.memory_store import MemoryStore
 class ManualMount:
     """Made inside a running loop. `store` and `service` are given to share those of another mount."""
 
-    def __init__(
-        self, settings: DataSettings, store: MemoryStore | None = None, service: LocalSlices | None = None, **parts: Any
-    ) -> None:
+    def __init__(self, settings: DataSettings, store: MemoryStore | None = None, service: LocalSlices | None = None) -> None:
         self.settings = settings
         self.store = store or MemoryStore()
         self.service = service or LocalSlices(settings.inline_bytes)
         self.threads, self.clock = ManualThreads(), ManualClock()
-        self.path = StoreDataPath(self.store, self.service, settings, clock=self.clock, threads=self.threads, **parts)
+        self.path = StoreDataPath(self.store, self.service, settings, clock=self.clock, threads=self.threads)
 
     def open(self, ino: int = INO) -> StoredFile:
         return self.path.file(self.service.attr(ino))

@@ -16,7 +16,8 @@ BLOCK = SEGMENT_BYTES
 class World(ManualMount):
     def __init__(self, **settings: Any) -> None:
         settings = {"inline_bytes": 512, "buffer_bytes": 60 * BLOCK, **settings}
-        super().__init__(DataSettings("vol", block_bytes=BLOCK, **settings), now_ns=lambda: 5)
+        super().__init__(DataSettings("vol", block_bytes=BLOCK, **settings))
+        self.service.now_ns = lambda: 5
 
     async def settle(self) -> None:
         """Let everything go on that can, but run no job."""

@@ -8,13 +8,13 @@ in many small extents are compacted in the background (background_compaction.py)
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from keelfs.base.clock import Alarm, Clock, LoopClock
 from keelfs.base.errors import FsError
 from keelfs.base.log import get_logger
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
 from keelfs.client.blocks.memory import BlockRef
@@ -61,7 +61,6 @@ class StoreDataPath:
         *,
         cache: BlockCache | None = None,
         clock: Clock | None = None,
-        now_ns: Callable[[], int] = time.time_ns,
         threads: Workers | None = None,
         urls: UrlSource | None = None,
         log: Callable[[int], WriteLog] | None = None,
@@ -77,25 +76,17 @@ class StoreDataPath:
         self.codec = settings.codec
         self._service = service
         self._clock = clock or LoopClock()
-        self._now_ns = now_ns
         self._cache = cache
         self.transfers = Transfers(
-            store,
-            settings,
-            self._clock,
-            self._missed,
-            cache=cache,
-            group=group,
-            urls=urls,
-            workers=threads,
-            shares=shares,
+            store, settings, self._clock, self._missed, cache=cache, group=group, urls=urls, workers=threads, shares=shares
         )
         self.compacts = True  # in the background
         self._compaction = BackgroundCompaction(self, self._clock)
         self._hooks = FileHooks(self._dirtied, self._pressed, self._committed, self._closed, self._relieve, log)
         self._files: dict[int, StoredFile] = {}
         self._due_s: dict[StoredFile, float] = {}  # files that may be dirty -> when to flush them, oldest first
-        self._flushing: dict[StoredFile, asyncio.Task[None]] = {}
+        self._flushing: set[StoredFile] = set()
+        self._flushes = BackgroundTasks()
         self._alarm = Alarm(self._tick, self._clock)
 
     def for_warming(self) -> tuple[MetaSliceService, BlockSource, BlockCache | None, DataSettings]:
@@ -108,7 +99,7 @@ class StoreDataPath:
         if known is not None:
             known.refresh(attr)
             return known
-        made = StoredFile(attr, self._settings, self._service, self.transfers, self._now_ns, self._hooks)
+        made = StoredFile(attr, self._settings, self._service, self.transfers, self._hooks)
         self._files[made.ino] = made
         return made
 
@@ -132,7 +123,7 @@ class StoreDataPath:
         for file in files:
             if file.dirty:
                 self._flush_in_background(file)
-        await asyncio.gather(*self._flushing.values(), return_exceptions=True)
+        await asyncio.gather(*self._flushes, return_exceptions=True)
         lost = sum(file.dirty for file in files)
         for file in files:
             if file.dirty:
@@ -232,8 +223,8 @@ class StoreDataPath:
             self._alarm.set(_TICK_S)
 
     def _flush_in_background(self, file: StoredFile) -> None:
-        task = asyncio.get_running_loop().create_task(self._try_flush(file))
-        self._flushing[file] = task
+        self._flushing.add(file)
+        self._flushes.start(self._try_flush(file))
 
     async def _try_flush(self, file: StoredFile) -> None:
         wait_s = self._settings.flush_after_s
@@ -243,7 +234,7 @@ class StoreDataPath:
             _log.warning("written data could not be stored yet; it stays in memory", ino=file.ino, error=str(error))
             wait_s = _RETRY_S
         finally:
-            del self._flushing[file]
+            self._flushing.discard(file)
             if file in self._due_s:
                 # Move it to the end of the queue, so that every file gets its turn when the buffer is full.
                 del self._due_s[file]
