@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import functools
 import os
 import re
 import socket
@@ -37,6 +38,7 @@ _FILE = re.compile(r"`((?:\.?[\w.-]+/)+[\w.-]+\.(?:py|proto|c|md|txt))`")
 _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
 
 
+@functools.cache
 def names_in(path: Path) -> set[str]:
     """Every class and function of a file, by its dotted name."""
     found: set[str] = set()
@@ -46,7 +48,7 @@ def names_in(path: Path) -> set[str]:
             if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 found.add(prefix + node.name)
                 walk(node, f"{prefix}{node.name}.")
-            else:
+            elif not isinstance(node, ast.expr):
                 walk(node, prefix)
 
     walk(ast.parse(path.read_text()), "")

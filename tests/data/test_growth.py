@@ -6,9 +6,9 @@ import asyncio
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_writer import BLOCK, World
 
 from keelfs.objects.slices import CHUNK_BYTES
+from tests.data.writing_mount import BLOCK, World
 
 STEP = BLOCK // 4
 START = CHUNK_BYTES - 20 * STEP  # a chunk ends in the middle
@@ -20,7 +20,7 @@ RANGES = st.tuples(st.integers(0, 40), st.integers(1, 12))
 def test_growth_is_what_held_nothing(steps: list[tuple[str, tuple[int, int]]], asked: tuple[int, int]) -> None:
     async def run() -> None:
         world = World()
-        file = world.file()
+        file = world.open()
         covered: set[int] = set()
         for step, (at, count) in [*steps, ("look", asked)]:
             offset, length = START + at * STEP, count * STEP
