@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -37,7 +36,6 @@ from keelfs.raft.log.wal import Wal, WalOptions
 
 TERM = 1
 log = get_logger(__name__)
-_RESERVE_INTERVAL_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +70,6 @@ class LocalReplicator:
         disk: Disk | None = None,
         policy: SyncPolicy | None = None,
         housekeeper: Housekeeper | None = None,
-        clock: Callable[[], float] = time.perf_counter,
     ) -> None:
         self.on_ready: Callable[[], None] = lambda: None
         self._directory = os.fspath(directory)
@@ -81,7 +78,6 @@ class LocalReplicator:
         self._disk = disk or RealDisk()
         self._policy = policy
         self._housekeeper = housekeeper
-        self._clock = clock
         self._queue: deque[_Proposal] = deque()
         self._queue_bytes = 0
         self._syncing: list[_Proposal] = []
@@ -91,7 +87,6 @@ class LocalReplicator:
         self._stopped: str | None = "the replicator was not started"
         self._failed = False
         self._drained: asyncio.Future[None] | None = None
-        self._reserve_at = 0.0
         self._lock_fd = -1
         self._wal: Wal | None = None
         self._syncer: Syncer
@@ -242,6 +237,11 @@ class LocalReplicator:
         """
         return self._wal is not None and self._wal.space_low
 
+    def reserve(self) -> None:
+        """See Wal.reserve."""
+        if self._wal is not None:
+            self._wal.reserve()
+
     # -- one batch -----------------------------------------------------------------------------------------------------------
 
     def _flush_soon(self) -> None:
@@ -265,9 +265,6 @@ class LocalReplicator:
             self._synced(first, error)
             return
         self._syncer.run(wal.sync, size, partial(self._synced, first))
-        if wal.space_low and (now := self._clock()) >= self._reserve_at:
-            self._reserve_at = now + _RESERVE_INTERVAL_S
-            wal.reserve()
 
     def _take_batch(self) -> tuple[list[_Proposal], int]:
         waiting, remaining = self._queue, self._options.batch_bytes_max

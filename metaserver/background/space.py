@@ -58,8 +58,11 @@ class SpaceWatch:
         needed = self._reserve_bytes if self.reason is None else self._reserve_bytes + self._reserve_bytes // 4
         if free < needed:
             return f"the metadata server's disk is nearly full: {free >> 20} MiB free, {needed >> 20} MiB kept in reserve"
+        replicator = self._resources.replicator
+        self._log_low_looks = self._log_low_looks + 1 if replicator.space_low else 0
+        if self._log_low_looks:
+            replicator.reserve()  # the log tries again only as it grows, and it does not grow while writes are refused
         # The log also lacks a spare segment while it prepares the next one. Space is short only if none appears for some time.
-        self._log_low_looks = self._log_low_looks + 1 if self._resources.replicator.space_low else 0
         if self._log_low_looks > LOG_LOW_LOOKS and free < LOG_LOW_FREE_BYTES:
             return "the metadata server's disk has no space for the log"
         return None

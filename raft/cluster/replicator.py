@@ -296,6 +296,10 @@ class ClusterReplicator:
         """See LocalReplicator.space_low."""
         return self._raft_log.space_low
 
+    def reserve(self) -> None:
+        """See Wal.reserve."""
+        self._raft_log.reserve()
+
     # -- api.ClusterControl ----------------------------------------------------------------------------------------------------
 
     @property

@@ -231,6 +231,10 @@ class RaftLog:
         """See Wal.space_low: refuse operations that do not free space."""
         return self._wal.space_low
 
+    def reserve(self) -> None:
+        """See Wal.reserve."""
+        self._wal.reserve()
+
     def append(self, entries: Sequence[LogEntry]) -> None:
         """Append entries that continue the log, all or none; `sync` makes them durable. Raises Refused, Stopped.
 

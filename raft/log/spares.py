@@ -159,8 +159,9 @@ class SparePool:
                     self._spare, self._zeroed_to = self._create(self._segment_bytes), 0
                     self._short = False
                 except OSError as error:
+                    if not self._short:
+                        log.warning("no space set aside for the next log segment: %s", error)
                     self._short = True
-                    log.warning("no space set aside for the next log segment: %s", error)
             wanted = self._spare
         while self._warm_step(wanted):
             pass

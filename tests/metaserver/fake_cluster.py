@@ -109,6 +109,8 @@ class FakeReplicator:
 
     def trim(self, index) -> None: ...
 
+    def reserve(self) -> None: ...
+
     def submit(self, payload, hint, done):
         if self.log.leader != self.name:
             done(NotLeader(self.log.leader))

@@ -74,6 +74,9 @@ class WatchedDisk:
         self.said = []
         self.watch = SpaceWatch(Mock(config=Mock(reserve_bytes=100), pressure=self, replicator=self))
 
+    def reserve(self):
+        pass
+
     def look(self):
         with patch("keelfs.metaserver.background.space.free_bytes", return_value=self.free):
             if self.watch.look():

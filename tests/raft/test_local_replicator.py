@@ -334,7 +334,7 @@ async def test_a_directory_in_use_is_refused_and_free_after_stop() -> None:
 
 
 async def test_low_space_is_reported_and_looked_at_again() -> None:
-    disk, now = FaultyDisk(), [100.0]
+    disk = FaultyDisk()
     replicator = LocalReplicator(
         DIRECTORY,
         Counter(),
@@ -342,7 +342,6 @@ async def test_low_space_is_reported_and_looked_at_again() -> None:
         disk=disk,
         policy=FixedPolicy(inline=True),
         housekeeper=InlineHousekeeper(),
-        clock=lambda: now[0],
     )
 
     def no_space(fd: int, size: int) -> None:
@@ -354,11 +353,11 @@ async def test_low_space_is_reported_and_looked_at_again() -> None:
     assert not replicator.space_low
     assert await replicator.propose(bytes(100 << 10)) == 1
     seen = [replicator.space_low]
+    replicator.reserve()
+    seen.append(replicator.space_low)
     disk.allocate = allocate  # type: ignore[method-assign]
-    for step in (0.0, 1.0):
-        now[0] += step
-        await replicator.propose(b"x")
-        seen.append(replicator.space_low)
+    replicator.reserve()
+    seen.append(replicator.space_low)
     assert seen == [True, True, False]
     await replicator.stop()
 
