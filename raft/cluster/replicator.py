@@ -296,6 +296,10 @@ class ClusterReplicator:
         """Whether the disk has no room for the next log segment."""
         return self._raft_log.space_low
 
+    def reserve(self) -> None:
+        """See Wal.reserve."""
+        self._raft_log.reserve()
+
     # -- api.ClusterControl ----------------------------------------------------------------------------------------------------
 
     @property
