@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import copy
 import errno
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -139,53 +139,59 @@ def _undecodable(what: str, error: DecodeError) -> FrameError:
 # --- checks of what a client sends ----------------------------------------------------------------------------------
 
 
-class _Named(Protocol):
-    @property
-    def name(self) -> bytes: ...
+#: The greatest length of each field with bytes, text or a list, and the error for a longer one. A field is listed by its name,
+#: or by its message and name if it differs from others of that name.
+_LIMITS: Final = {
+    **dict.fromkeys(("name", "name2", "hold", "period"), (NAME_BYTES_MAX, errno.ENAMETOOLONG)),
+    **dict.fromkeys(("SetXattr.name", "RemoveXattr.name"), (XATTR_NAME_MAX, errno.ERANGE)),
+    **dict.fromkeys(("mark", "mark_value"), (XATTR_NAME_MAX, errno.EINVAL)),
+    **dict.fromkeys(("digest", "proof"), (DIGEST_BYTES, errno.EINVAL)),
+    **dict.fromkeys(("CompactChunk.pos", "CompactChunk.len"), (PLACES_MAX, errno.EINVAL)),
+    **dict.fromkeys(("Repack.inodes", "Repack.chunks"), (repack.CHUNKS_MAX, errno.E2BIG)),
+    "Repack.copies": (repack.EXTENTS_MAX, errno.E2BIG),
+    "AllocateIds.returned": (RETURNED_MAX, errno.E2BIG),
+    "CommitSlices.slices": (SLICES_MAX, errno.E2BIG),
+    "FinishDeletes.slices": (FINISHED_MAX, errno.E2BIG),
+    "NoteReads.inodes": (READS_MAX, errno.E2BIG),
+    "Run.steps": (ops.STEPS_MAX, errno.E2BIG),
+    "SetXattr.value": (XATTR_VALUE_MAX, errno.E2BIG),
+    "digests": (FRAME_BYTES_MAX, errno.E2BIG),
+    "path": (PATH_BYTES_MAX, errno.ENAMETOOLONG),
+    "target": (SYMLINK_MAX, errno.ENAMETOOLONG),
+}
 
 
-def _check_name(m: _Named) -> None:
-    if len(m.name) > NAME_BYTES_MAX:
-        raise FsError(errno.ENAMETOOLONG)
+def _check(message: Any, kind: str) -> None:
+    """Raise FsError if a change must not enter the log."""
+    _, limits, check = CHANGES[kind]
+    for field, most, number in limits:
+        if (length := len(getattr(message, field))) > most:
+            raise FsError(number, f"`{field}` of a {kind} request has the length {length}; the limit is {most}")
+    if check is not None:
+        check(message)
 
 
 def _check_rmdir(m: meta_pb2.RmDir) -> None:
-    _check_name(m)
-    if max(len(m.mark), len(m.mark_value)) > XATTR_NAME_MAX or (m.mark and not m.mark.startswith(b"user.")):
-        raise FsError(errno.EINVAL, f"a mark is a user attribute, with a name and a value of at most {XATTR_NAME_MAX} bytes")
-
-
-def _check_symlink(m: meta_pb2.SymLink) -> None:
-    _check_name(m)
-    if len(m.target) > SYMLINK_MAX:
-        raise FsError(errno.ENAMETOOLONG)
-
-
-def _check_rename(m: meta_pb2.Rename) -> None:
-    if max(len(m.name), len(m.name2)) > NAME_BYTES_MAX:
-        raise FsError(errno.ENAMETOOLONG)
+    if m.mark and not m.mark.startswith(b"user."):
+        raise FsError(errno.EINVAL, "a mark is a user attribute")
 
 
 def _check_commit(m: meta_pb2.CommitSlices) -> None:
-    if len(m.slices) > SLICES_MAX:
-        raise FsError(errno.E2BIG, f"{len(m.slices)} slices in one commit; the limit is {SLICES_MAX}")
-    _check_inline(m.slices, SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
+    _check_inline(m.slices, spills=m.spills)
 
 
 def _check_file(m: meta_pb2.CreateFile) -> None:
-    _check_name(m)
     if m.HasField("data"):
-        _check_inline((m.data,), SPILL_MAX if m.spills else INLINE_MAX, spills=m.spills)
+        _check_inline((m.data,), spills=m.spills)
 
 
 def _check_run(m: meta_pb2.Run) -> None:
-    if len(m.steps) > ops.STEPS_MAX or m.ByteSize() > RUN_BYTES_MAX:
-        raise FsError(errno.E2BIG, f"a run has at most {ops.STEPS_MAX} steps and {RUN_BYTES_MAX} bytes")
+    if m.ByteSize() > RUN_BYTES_MAX:
+        raise FsError(errno.E2BIG, f"a run has at most {RUN_BYTES_MAX} bytes")
     for step in m.steps:
         if not is_step(step, kind := step.WhichOneof("op") or ""):
             raise FsError(errno.EINVAL, f"this {kind or 'empty request'} cannot be a step of a run; send it alone")
-        if (check := CHANGES[kind].check) is not None:
-            check(getattr(step, kind))
+        _check(getattr(step, kind), kind)
 
 
 def is_step(request: meta_pb2.Request, kind: str) -> bool:
@@ -195,8 +201,9 @@ def is_step(request: meta_pb2.Request, kind: str) -> bool:
     return kind in _STEPS
 
 
-def _check_inline(pieces: Iterable[meta_pb2.NewSlice], limit: int, *, spills: bool) -> None:
-    extra, total = SPILL_EXTRA_BYTES if spills else 0, 0
+def _check_inline(pieces: Iterable[meta_pb2.NewSlice], *, spills: bool) -> None:
+    limit, extra = (SPILL_MAX, SPILL_EXTRA_BYTES) if spills else (INLINE_MAX, 0)
+    total = 0
     for piece in pieces:
         size = len(piece.data)
         if size and piece.len + extra < size:  # quotas count only the used bytes
@@ -206,61 +213,22 @@ def _check_inline(pieces: Iterable[meta_pb2.NewSlice], limit: int, *, spills: bo
         raise FsError(errno.EINVAL, f"{total} inline bytes in one commit; the limit is {limit}")
 
 
-def _check_setxattr(m: meta_pb2.SetXattr) -> None:
-    _check_xattr_name(m)
-    if len(m.value) > XATTR_VALUE_MAX:
-        raise FsError(errno.E2BIG, f"a value of {len(m.value)} bytes; the limit is {XATTR_VALUE_MAX}")
-
-
-def _check_xattr_name(m: _Named) -> None:
-    if len(m.name) > XATTR_NAME_MAX:
-        raise FsError(errno.ERANGE, f"an xattr name of {len(m.name)} bytes; the limit is {XATTR_NAME_MAX}")
-
-
 def _check_allocation(m: meta_pb2.AllocateIds) -> None:
     if not 1 <= m.count <= ALLOCATION_MAX:
         raise FsError(errno.EINVAL, f"an allocation holds 1..{ALLOCATION_MAX} numbers")
-    if len(m.returned) > RETURNED_MAX:
-        raise FsError(errno.E2BIG, f"more than {RETURNED_MAX} ranges are returned")
-
-
-def _check_finish(m: meta_pb2.FinishDeletes) -> None:
-    if len(m.slices) > FINISHED_MAX:
-        raise FsError(errno.E2BIG, f"more than {FINISHED_MAX} slices")
-
-
-def _check_reads(m: meta_pb2.NoteReads) -> None:
-    if len(m.inodes) > READS_MAX:
-        raise FsError(errno.E2BIG, f"more than {READS_MAX} inodes")
 
 
 def _check_compact(m: meta_pb2.CompactChunk) -> None:
-    if len(m.pos) != len(m.len) or len(m.pos) > PLACES_MAX:
-        raise FsError(errno.EINVAL, f"{len(m.pos)} positions and {len(m.len)} lengths; the limit is {PLACES_MAX}")
-    if len(m.digest) > DIGEST_BYTES:
-        raise FsError(errno.EINVAL, f"a digest of {len(m.digest)} bytes; it has {DIGEST_BYTES}")
+    if len(m.pos) != len(m.len):
+        raise FsError(errno.EINVAL, f"{len(m.pos)} positions for {len(m.len)} lengths")
 
 
 def _check_repack(m: meta_pb2.Repack) -> None:
     if len(m.inodes) != len(m.chunks):
         raise FsError(errno.EINVAL, f"{len(m.inodes)} inodes for {len(m.chunks)} chunks")
-    if len(m.chunks) > repack.CHUNKS_MAX or len(m.copies) > repack.EXTENTS_MAX:
-        raise FsError(errno.E2BIG, f"more than {repack.CHUNKS_MAX} chunks or {repack.EXTENTS_MAX} ranges")
-
-
-def _check_snapshot(m: meta_pb2.CreateSnapshot) -> None:
-    _check_name(m)
-    if len(m.path) + len(m.period) > PATH_BYTES_MAX:
-        raise FsError(errno.ENAMETOOLONG, f"a path has at most {PATH_BYTES_MAX} bytes")
-
-
-def _check_hold(m: meta_pb2.HoldSnapshot) -> None:
-    if len(m.hold) > NAME_BYTES_MAX:
-        raise FsError(errno.ENAMETOOLONG, f"the name of a hold has {len(m.hold)} characters")
 
 
 def _check_clone(m: meta_pb2.Clone) -> None:
-    _check_name(m)
     if not m.cred.enforce:
         raise FsError(errno.EINVAL, "a clone is made for a user whose permissions are checked here")
 
@@ -360,44 +328,37 @@ def copying_decoder(op: type[Any], message: Descriptor) -> Callable[[Any], ops.O
 
 
 class ChangeDecoder(NamedTuple):
-    """A kind of change that clients send: its message's decoder, and the check of what must not enter the log (FsError)."""
+    """A kind of change that clients send: its message's decoder, its rows of _LIMITS, and any further check."""
 
     decode: Callable[[Any], ops.Op]
+    limits: tuple[tuple[str, int, int], ...]
     check: Callable[[Any], None] | None
 
 
-#: The changes that need more than a check of `name`, or a decoder that does more than copy fields.
+#: The changes that need a check besides their limits, or a decoder that does more than copy fields.
 _BY_HAND: Final[dict[str, tuple[Callable[[Any], None] | None, Callable[[Any], ops.Op] | None]]] = {
-    "symlink": (_check_symlink, None),
     "rmdir": (_check_rmdir, None),
-    "rename": (_check_rename, None),
     "setattr": (None, _setattr),
     "commit_slices": (_check_commit, _commit_slices),
     "create_file": (_check_file, _create_file),
     "run": (_check_run, _run),
-    "setxattr": (_check_setxattr, None),
-    "removexattr": (_check_xattr_name, None),
     "allocate_ids": (_check_allocation, None),
-    "finish_deletes": (_check_finish, None),
-    "note_reads": (_check_reads, None),
     "compact_chunk": (_check_compact, _compact_chunk),
     "repack": (_check_repack, _repack),
     "clone": (_check_clone, None),
-    "create_snapshot": (_check_snapshot, None),
-    "hold_snapshot": (_check_hold, None),
 }
 
 
 def _change(kind: str) -> ChangeDecoder:
     """Build the decoder for a kind of change. Raises TypeError if nothing would bound its size in the log."""
-    op, message = operations.OPERATIONS[kind], _MESSAGES[kind]
+    message, limits = _MESSAGES[kind], []
+    for field in message.fields:
+        if field.is_repeated or field.type in (field.TYPE_BYTES, field.TYPE_STRING):
+            if (limit := _LIMITS.get(f"{message.name}.{field.name}") or _LIMITS.get(field.name)) is None:
+                raise TypeError(f"{message.name}.{field.name} needs a row in _LIMITS")
+            limits.append((field.name, *limit))
     check, decode = _BY_HAND.get(kind, (None, None))
-    unbounded = [name for name, held in op.__annotations__.items() if held.startswith(("bytes", "str", "tuple"))]
-    if check is None and unbounded:
-        if unbounded != ["name"]:
-            raise TypeError(f"{kind} needs a check in _BY_HAND that bounds {unbounded}")
-        check = _check_name
-    return ChangeDecoder(decode or copying_decoder(op, message), check)
+    return ChangeDecoder(decode or copying_decoder(operations.OPERATIONS[kind], message), tuple(limits), check)
 
 
 CHANGES: Final = {kind: _change(kind) for kind in operations.CHANGES}
@@ -408,10 +369,8 @@ _WITH_CRED: Final = frozenset(kind for kind in CHANGES if "cred" in _MESSAGES[ki
 def accept(request: meta_pb2.Request, kind: str) -> ops.Op:
     """The operation of a change that a client has sent; `kind` is a key of CHANGES. Raises FsError if it must not enter the
     log."""
-    message, change = getattr(request, kind), CHANGES[kind]
-    if change.check is not None:
-        change.check(message)
-    return change.decode(message)
+    _check(message := getattr(request, kind), kind)
+    return CHANGES[kind].decode(message)
 
 
 def without_padding(request: meta_pb2.Request, kind: str) -> bytes:

@@ -294,6 +294,9 @@ def test_a_result_fills_what_it_has():
         ("create", meta_pb2.Create(name=b"x" * 4097), errno.ENAMETOOLONG),
         ("rename", meta_pb2.Rename(name=b"x", name2=b"x" * 4097), errno.ENAMETOOLONG),
         ("setxattr", meta_pb2.SetXattr(name=b"user.x", value=bytes(65537)), errno.E2BIG),
+        ("setxattr", meta_pb2.SetXattr(name=b"x" * 256), errno.ERANGE),
+        ("removexattr", meta_pb2.RemoveXattr(name=b"x" * 256), errno.ERANGE),
+        ("compact_chunk", meta_pb2.CompactChunk(proof=bytes(33)), errno.EINVAL),
         ("unlink", meta_pb2.Unlink(name=b"x", cred=meta_pb2.Cred(enforce=True, groups=[1] * 65537)), errno.EINVAL),
         (
             "commit_slices",
