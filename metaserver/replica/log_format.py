@@ -37,10 +37,7 @@ _REGULAR: Final = 8
 
 
 def _set_quota(m: raft_pb2.SetQuota) -> ops.Op:
-    limits = (
-        None if m.unset else Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes)
-    )
-    return ops.SetQuota(m.volume_id, m.kind, m.number, limits)
+    return ops.SetQuota(m.volume_id, m.kind, m.number, _limits(m, not m.unset))
 
 
 def _mirror_record(m: raft_pb2.MirrorRecord) -> ops.Op:
@@ -79,7 +76,7 @@ def load_nodes(volume: int, batch: int, encoded: bytes) -> ops.LoadNodes:
     return ops.LoadNodes(volume, batch, encoded, tuple([_loaded_node(node) for node in found.nodes]), tuple(owners))
 
 
-def _limits(m: dump_pb2.Limits, there: bool) -> Limits | None:
+def _limits(m: dump_pb2.Limits | raft_pb2.SetQuota, there: bool) -> Limits | None:
     return Limits(m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes) if there else None
 
 
@@ -134,12 +131,6 @@ def _write_set_quota(m: raft_pb2.SetQuota, op: ops.SetQuota) -> None:
         m.bytes, m.inodes, m.soft_bytes, m.soft_inodes, m.grace_s, m.trash_bytes, m.trash_inodes = op.limits
 
 
-def _write_begin_load(m: raft_pb2.BeginLoad, op: ops.BeginLoad) -> None:
-    m.name, m.settings_json, m.dump, m.nodes_max = op.name, op.settings_json, op.dump, op.nodes_max
-    for one in op.origins:
-        m.origins.add(number=one.number, prefix=one.prefix, owned=one.owned, last=one.last, uuid=one.uuid)
-
-
 def _write_load_nodes(m: raft_pb2.LoadNodes, op: ops.LoadNodes) -> None:
     m.volume_id, m.batch, m.nodes = op.volume, op.batch, op.encoded
 
@@ -165,8 +156,7 @@ def _write_grow_clone(m: raft_pb2.GrowClone, op: ops.GrowClone) -> None:
 
 def _write_mirror_record(m: raft_pb2.MirrorRecord, op: ops.MirrorRecord) -> None:
     m.index, m.previous, m.digest, m.payload = op.entry.index, op.previous, op.digest, op.payload
-    if op.counters:
-        m.counters.extend(op.counters)
+    m.counters.extend(op.counters)
     if not op.payload:
         m.now_ns = op.entry.now_ns
 
@@ -178,25 +168,20 @@ def _write_turn_mirror(m: raft_pb2.TurnMirror, op: ops.TurnMirror) -> None:
 def _copying_writer(op_type: type[ops.Op], message: Descriptor) -> _Write:
     """The writer of a message that has the fields of its operation."""
     names = wire.message_fields(op_type, message)
+    return lambda m, op: m.MergeFrom(type(m)(**{name: _plain(getattr(op, field)) for field, name in names.items()}))
 
-    def write(m: Any, op: Any) -> None:
-        for field, name in names.items():
-            value = getattr(op, field)
-            if isinstance(value, tuple):
-                getattr(m, name).extend(value)
-            elif isinstance(value, ops.Cred | ops.OwnerCheck):
-                if value != ops.UNCHECKED:
-                    getattr(m, name).CopyFrom(type(getattr(m, name))(**dataclasses.asdict(value)))
-            else:
-                setattr(m, name, value)
 
-    return write
+def _plain(value: Any) -> Any:
+    """Convert a field of an operation for the constructor of a message, which takes a dict for each message inside it."""
+    if isinstance(value, ops.Cred | ops.OwnerCheck):
+        return dataclasses.asdict(value)
+    return [one._asdict() if hasattr(one, "_asdict") else one for one in value] if isinstance(value, tuple) else value
 
 
 #: The readers and writers that do more than copy fields.
 _BY_HAND: Final[dict[str, tuple[_Read, _Write | None]]] = {
     "set_quota": (_set_quota, _write_set_quota),
-    "begin_load": (_begin_load, _write_begin_load),
+    "begin_load": (_begin_load, None),
     "load_nodes": (_load_nodes, _write_load_nodes),
     "repair": (decode_repair, fill_repair),
     "grow_clone": (_grow_clone, _write_grow_clone),
