@@ -56,16 +56,8 @@ _U64: Final = struct.Struct(">Q")
 _COUNT: Final = struct.Struct(">BI")
 _ACKED: Final = struct.Struct(">BQIIQQ")
 _DELETE_QUEUE: Final = struct.Struct(">BIIq")
-_LEDGER: Final = struct.Struct(">BQQQQI")
-#: For a volume with features switched off: their bits.
-_LEDGER_WITHOUT: Final = struct.Struct(">BQQQQIB")
-_WITHOUT_ACL: Final = 1
-#: For a volume with a trash: the same bits, and its days.
-_LEDGER_TRASH: Final = struct.Struct(">BQQQQIBI")
-#: For a volume that has moved to another store: the same, and its lowest new slice.
-_LEDGER_MOVED: Final = struct.Struct(">BQQQQIBIQ")
-_LEDGERS: Final = {layout.size: layout for layout in (_LEDGER, _LEDGER_WITHOUT, _LEDGER_TRASH, _LEDGER_MOVED)}
-_LEDGER_USAGE: Final = struct.Struct(">BQQ")  # the start of each
+#: The fields of Usage, then those of StateSettings.
+_LEDGER: Final = struct.Struct(">BQQQQI?IQ")
 _TRASH: Final = struct.Struct(">BQI")
 _ACL: Final = struct.Struct(">BIQ")
 _PAIR: Final = struct.Struct(">QQ")
@@ -384,15 +376,7 @@ def encode_ledger(ledger: Ledger) -> bytes:
 
 
 def encode_ledger_of(used: int, inodes: int, settings: StateSettings) -> bytes:
-    capacity, capacity_inodes, inline, acl, trash_days, slices_min = settings
-    without = 0 if acl else _WITHOUT_ACL
-    if slices_min:
-        return _LEDGER_MOVED.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days, slices_min)
-    if trash_days:
-        return _LEDGER_TRASH.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, without, trash_days)
-    if acl:
-        return _LEDGER.pack(VERSION, used, inodes, capacity, capacity_inodes, inline)
-    return _LEDGER_WITHOUT.pack(VERSION, used, inodes, capacity, capacity_inodes, inline, _WITHOUT_ACL)
+    return _LEDGER.pack(VERSION, used, inodes, *settings)
 
 
 def decode_ledger(value: bytes) -> Ledger:
@@ -402,24 +386,13 @@ def decode_ledger(value: bytes) -> Ledger:
 
 def ledger_fields(value: bytes) -> tuple[int, int, StateSettings]:
     """The bytes, the inodes and the settings in a ledger."""
-    settings = _ledger_settings(value[_LEDGER_USAGE.size :])
-    if settings is None or value[0] != VERSION:
+    if len(value) != _LEDGER.size or value[0] != VERSION:
         raise _corrupt("ledger", value)
-    _, used, inodes = _LEDGER_USAGE.unpack_from(value)
-    return used, inodes, settings
+    fields = _LEDGER.unpack(value)
+    return fields[1], fields[2], _settings(fields[3:])
 
 
-@lru_cache(1024)
-def _ledger_settings(rest: bytes) -> StateSettings | None:
-    """Decode what follows the usage, which rarely changes. None if it is damaged."""
-    value = bytes(_LEDGER_USAGE.size) + rest  # the layouts are those of whole ledgers
-    if len(value) not in _LEDGERS:
-        return None
-    capacity, capacity_inodes, inline, *more = _LEDGERS[len(value)].unpack(value)[3:]
-    without, *numbers = more or [0]
-    if without not in (0, _WITHOUT_ACL) or (more and not more[-1]):  # the encoder leaves out a last field that is 0
-        return None
-    return StateSettings(capacity, capacity_inodes, inline, not without, *numbers)
+_settings: Final = lru_cache(1024)(StateSettings._make)  # every entry reads them, and they rarely change
 
 
 def encode_trash(ino: int, days: int) -> bytes:

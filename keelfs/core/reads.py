@@ -33,8 +33,6 @@ from keelfs.core.model import (
     Ino,
     Inode,
     SessionRecord,
-    StateSettings,
-    Usage,
     Volume,
 )
 from keelfs.core.naming import DOTS, MAKE, require_name, require_volume_name
@@ -90,11 +88,6 @@ class PendingDeletion(NamedTuple):
     size: int
     volume: int
     queued_ns: int
-
-
-class VolumeStats(NamedTuple):
-    usage: Usage
-    settings: StateSettings
 
 
 def getattr(txn: ReadTxn, ino: int) -> Inode:
@@ -353,13 +346,12 @@ def paths(txn: ReadTxn, ino: int, limit: int = 16) -> list[bytes]:
     return list(filter(None, inode_paths.search(txn, ino, limit)))
 
 
-def statfs(txn: ReadTxn, volume: int) -> VolumeStats:
+def statfs(txn: ReadTxn, volume: int) -> codec.Ledger:
     """Usage and limits of a volume."""
     value = txn.get(keys.ledger(volume))
     if value is None:
         raise FsError(errno.ENOENT, f"volume {volume} does not exist")
-    held = codec.decode_ledger(value)
-    return VolumeStats(held.usage, held.settings)
+    return codec.decode_ledger(value)
 
 
 def volume(txn: ReadTxn, volume_id: int) -> Volume:
