@@ -11,13 +11,12 @@ The copy is charged to its owners and the volume as it grows, and to the directo
 from __future__ import annotations
 
 import errno
-from typing import Final, NamedTuple
+from typing import Final
 
 from keelfs.core import codec, keys, numbers
 from keelfs.core.codec import KeptClone
 from keelfs.core.context import Context, load_volume
 from keelfs.core.data import extents
-from keelfs.core.data.extents import Held
 from keelfs.core.data.slices import is_freed, share
 from keelfs.core.entry import GrowClone, Result
 from keelfs.core.errors import FsError
@@ -27,6 +26,7 @@ from keelfs.core.inode.usage import Cost, bytes_of, cost_of
 from keelfs.core.model import FIRST_COOKIE, ClonePiece, Ino, Inode
 from keelfs.core.tree import directory
 from keelfs.core.txn import ReadTxn, WriteTxn
+from keelfs.core.write_buffer import WriteBuffer
 
 NUMBERS_MAX: Final = 1 << 48
 
@@ -36,13 +36,15 @@ def apply(txn: WriteTxn, ctx: Context, op: GrowClone) -> Result:
     clone = _begun(txn, op) if value is None else codec.decode_clone(value)
     if op.at != clone.used:
         raise FsError(errno.EINVAL, f"the copy has {clone.used} inodes, the step follows {op.at}")
-    step = _Step(txn, ctx, clone)
+    buffer = WriteBuffer(txn)
+    step = _Step(buffer, ctx, clone)
     for piece in op.pieces:
         step.add(piece)
-    ctx.accounting.require_new_inodes(clone.volume, step.costs(), step.further_names)
+    ctx.accounting.require_new_inodes(clone.volume, step.costs(), len(step.further_names))
+    buffer.commit()
     if value is None:
         txn.put(keys.NEXT_INO, codec.encode_counter(clone.first + clone.numbers))
-    step.write(txn)
+    step.finish(txn)
     txn.put(keys.clone(op.session, op.seq), codec.encode_clone(clone._replace(used=step.used)))
     return Result(count=step.used)
 
@@ -54,48 +56,29 @@ def _begun(txn: ReadTxn, op: GrowClone) -> KeptClone:
     return KeptClone(op.volume, numbers.next_free(txn, keys.NEXT_INO, op.numbers), op.numbers, 0)
 
 
-class _Entry(NamedTuple):
-    parent: int
-    name: bytes
-    ino: int
-    kind: int
-    cookie: int
-    further: bool  # the inode already has a name
-
-
-class _Chunk(NamedTuple):
-    ino: int
-    number: int
-    value: bytes
-    gained: list[Held]
-
-
 class _Step:
-    """The changes of one step: `add` checks, `write` writes."""
+    """One step. `add` writes to a buffer, so an error refuses the whole step. `finish` does what cannot be undone."""
 
-    def __init__(self, txn: ReadTxn, ctx: Context, clone: KeptClone) -> None:
+    def __init__(self, txn: WriteBuffer, ctx: Context, clone: KeptClone) -> None:
         self._txn = txn
         self._ctx = ctx
         self._clone = clone
         self._before: dict[int, Inode | None] = {}  # None: the inode is new
         self._after: dict[int, Inode] = {}
-        self._entries: list[_Entry] = []
-        self._chunks: list[_Chunk] = []
-        self._values: list[tuple[bytes, bytes]] = []
-        self._lists: list[tuple[int, bytes, bytes]] = []
+        self.further_names: list[tuple[int, int]] = []  # files that already have a name, each with the directory of another
         self.used = clone.used
 
     def add(self, piece: ClonePiece) -> None:
-        """Check and prepare one piece. EINVAL, ENODATA; ENOENT and EEXIST if the copy was changed by others."""
+        """Add one piece. EINVAL, ENODATA; ENOENT and EEXIST if the copy was changed by others."""
         ino = self._clone.first + piece.number
         if piece.inode is not None:
             self._bear(ino, piece, piece.inode)
         inode = self._inode(ino)
         if piece.name:
-            inode = self._name(inode, piece)
+            self._name(inode, piece)
         for name, value in piece.xattrs:
             inode = xattrs.changed(inode, name, None, value)
-        self._values += [(keys.xattr(ino, name), value) for name, value in piece.xattrs]
+            self._txn.put(keys.xattr(ino, name), value)
         allocated = sum([self._add_chunk(ino, index, value) for index, value in piece.chunks])
         if piece.xattrs or allocated:
             self._after[ino] = inode._replace(allocated=inode.allocated + allocated, version=self._ctx.version)
@@ -105,6 +88,8 @@ class _Step:
             raise FsError(errno.EINVAL, f"inode {piece.number} of a copy that has {self.used}")
         self.used += 1
         now, version = self._ctx.now_ns, self._ctx.version
+        lists = (piece.acl, piece.default_acl)
+        access, default = [acl_store.use(self._txn, self._clone.volume, value) if value else 0 for value in lists]
         self._before[ino] = None
         created = model._replace(
             ino=Ino(ino),
@@ -118,26 +103,24 @@ class _Step:
             version=version,
             data_version=version,
             xattr_bytes=0,
-            acl=0,
-            default_acl=0,
+            acl=access,
+            default_acl=default,
             attribute_bytes=0,
         )
-        for name, value in zip(acl.NAMES, (piece.acl, piece.default_acl), strict=True):
+        for name, value in zip(acl.NAMES, lists, strict=True):
             created = xattrs.changed(created, name, None, value or None)
         self._after[ino] = created
-        if created.xattr_bytes:
-            self._lists.append((ino, piece.acl, piece.default_acl))
         if model.is_symlink:
-            self._values.append((keys.symlink(ino), piece.target))
+            self._txn.put(keys.symlink(ino), piece.target)
 
-    def _name(self, inode: Inode, piece: ClonePiece) -> Inode:
+    def _name(self, inode: Inode, piece: ClonePiece) -> None:
         parent = self._inode(self._clone.first + piece.parent)
         if not parent.is_dir or not parent.nlink or self._txn.get(keys.dentry(parent.ino, piece.name)) is not None:
             raise FsError(errno.EEXIST, f"directory {parent.ino} of the copy is not as it was left")
-        further = piece.inode is None
-        self._entries.append(_Entry(parent.ino, piece.name, inode.ino, inode.mode >> 12, parent.next_cookie, further))
+        if piece.inode is None:
+            self.further_names.append((inode.ino, parent.ino))
+        directory.put_entry(self._txn, parent.ino, piece.name, inode.ino, inode.mode >> 12, parent.next_cookie)
         self._after[parent.ino] = parent._replace(next_cookie=parent.next_cookie + 1, nlink=parent.nlink + inode.is_dir)
-        return inode
 
     def _add_chunk(self, ino: int, index: int, value: bytes) -> int:
         """Add a chunk. Returns the number of allocated bytes."""
@@ -145,7 +128,8 @@ class _Step:
         for one in gained:
             if is_freed(self._txn, one):
                 raise FsError(errno.ENODATA, f"slice {one.slice} was freed")
-        self._chunks.append(_Chunk(ino, index, value, gained))
+        share(self._txn, gained)
+        self._txn.put(keys.chunk(ino, index), value)
         return extents.allocated(index, value)
 
     def _inode(self, ino: int) -> Inode:
@@ -160,11 +144,6 @@ class _Step:
                 raise FsError(errno.ENOENT, f"inode {ino} of the copy was removed")
         return found
 
-    @property
-    def further_names(self) -> int:
-        """How many names the step gives to files that have one."""
-        return sum([entry.further for entry in self._entries])
-
     def costs(self) -> dict[tuple[int, int], Cost]:
         """The cost of the step by uid and gid."""
         found: dict[tuple[int, int], Cost] = {}
@@ -175,7 +154,8 @@ class _Step:
             found[owner] = found[owner].plus(cost) if owner in found else cost
         return found
 
-    def write(self, txn: WriteTxn) -> None:
+    def finish(self, txn: WriteTxn) -> None:
+        """Charge the accounts and store the inodes, after the buffer was committed."""
         accounting, after = self._ctx.accounting, self._after
         new = [inode for ino, inode in after.items() if self._before[ino] is None]
         # New directories get their accounts first, because the charges below walk up through them.
@@ -187,21 +167,11 @@ class _Step:
                 accounting.add_inode(inode)
             else:
                 accounting.change_inode(before, inode)
-        for parent, name, ino, kind, cookie, further in self._entries:
-            directory.put_entry(txn, parent, name, ino, kind, cookie)
-            if further:
-                places.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
-                after[ino] = directory.add_name(txn, self._ctx, after[ino], parent)
-        accounting.add_names(self._clone.volume, self.further_names)
+        for ino, parent in self.further_names:
+            places.append((parent, directory.cost_to_gain(txn, self._ctx, after[ino], parent)))
+            after[ino] = directory.add_name(txn, self._ctx, after[ino], parent)
+        accounting.add_names(self._clone.volume, len(self.further_names))
         accounting.add_to_directories(places)
-        for ino, access, default in self._lists:
-            own, inherited = [acl_store.use(txn, after[ino].volume, value) if value else 0 for value in (access, default)]
-            after[ino] = after[ino]._replace(acl=own, default_acl=inherited)
-        for key, value in self._values:
-            txn.put(key, value)
-        for ino, index, value, gained in self._chunks:
-            share(txn, gained)
-            txn.put(keys.chunk(ino, index), value)
-        # Last, and once each: further names and ACLs have changed these inodes above.
+        # Last, and once each: further names have changed these inodes above.
         for inode in after.values():
             directory.store(txn, inode)
