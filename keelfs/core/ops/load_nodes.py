@@ -8,7 +8,6 @@ loaded so far, and the ledger what was loaded. So an interrupted load can be con
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
 from typing import Final
 
 from keelfs.core import codec, keys
@@ -19,7 +18,7 @@ from keelfs.core.data.extents import Held
 from keelfs.core.entry import LoadNodes, Result
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, acl_store, junctions, usage, xattrs
-from keelfs.core.inode.inode_flags import IMMUTABLE, JUNCTION, TRASH, TRASHED, UNOWNED
+from keelfs.core.inode.inode_flags import IMMUTABLE, JUNCTION, TRASH, TRASHED
 from keelfs.core.inode.usage import Cost
 from keelfs.core.loaded import LoadedChunk, LoadedNode, LoadedOwner
 from keelfs.core.model import (
@@ -92,38 +91,6 @@ class _Directory:
         self.subdirs = 0
 
 
-class _Charges:
-    """The total cost of a batch, collected until the batch can no longer be refused."""
-
-    def __init__(self) -> None:
-        self.opened: list[tuple[int, int]] = []  # new directories and their parents
-        self.root: tuple[Inode, Inode] | None = None  # as created, and as in the dump
-        self.limits: list[tuple[Inode, Limits]] = []  # of directories
-        self._owners: dict[tuple[int, int, int], tuple[Inode, list[int]]] = {}
-        self._places: dict[int, list[int]] = {}
-
-    def add(self, owner: Inode | None, cost: Cost, places: Iterable[int]) -> None:
-        """Add a cost for the owners of an inode, and for directories that hold a name of it."""
-        sums = [self._places.setdefault(place, [0, 0, 0]) for place in places]
-        if owner is not None:
-            sums.append(self._owners.setdefault((owner.uid, owner.gid, owner.flags & UNOWNED), (owner, [0, 0, 0]))[1])
-        more_bytes, files, dirs = cost
-        for one in sums:
-            one[0] += more_bytes
-            one[1] += files
-            one[2] += dirs
-
-    def apply(self, accounting: UsageAccounting) -> None:
-        if self.root is not None:
-            accounting.change_inode(*self.root)
-        accounting.open_trees(self.opened)
-        for owner, (size, files, dirs) in self._owners.values():
-            accounting.charge(owner, Cost(size, files, dirs))
-        accounting.add_to_directories([(place, Cost(*cost)) for place, cost in self._places.items()])
-        for inode, limits in self.limits:
-            accounting.accounts.limit_tree(inode, limits)
-
-
 class _Batch:
     """A batch that is being loaded. `txn` is a buffer, so an error refuses the whole batch."""
 
@@ -135,7 +102,12 @@ class _Batch:
         self._origins = dict(progress.origins)
         self._next = progress.nodes
         self._directories: dict[int, _Directory] = {}
-        self._charges = _Charges()
+        # For `charge`, because accounts cannot be changed while the batch may still be refused:
+        self._root: tuple[Inode, Inode] | None = None  # as created, and as in the dump
+        self._opened: list[tuple[int, int]] = []  # new directories and their parents
+        self._limits: list[tuple[Inode, Limits]] = []  # of directories
+        self._owners: list[tuple[Inode, Cost]] = []  # costs for the owners of these inodes
+        self._places: list[tuple[int, Cost]] = []  # costs for directories
         self._removed: dict[int, tuple[bytes, int]] = {}  # entries of the trash: the name and cookie of new ones
         self._names = 0  # further names of files
         self._depths = {0: -1}  # by inode; 0 is above the root
@@ -151,7 +123,8 @@ class _Batch:
             allocated = inode.allocated + self._put_chunks(inode.ino, inode.size, node)
             grown = inode._replace(allocated=allocated)
             more = Cost(usage.bytes_of(grown) - usage.bytes_of(inode))
-            self._charges.add(inode, more, (inode.parent,))
+            self._owners.append((inode, more))
+            self._places.append((inode.parent, more))
             directory.store(self._txn, grown)
             self._note_change(inode)
         elif node.link:
@@ -160,7 +133,7 @@ class _Batch:
             if above.inode.flags & TRASH:
                 node = loaded_trash.fit(self._txn, self._ctx, self._load, above.inode, node, inode.ino)
             parent = self._enter(above, node, inode.ino, inode.mode >> 12)
-            self._charges.add(None, directory.cost_to_gain(self._txn, self._ctx, inode, parent), (parent,))
+            self._places.append((parent, directory.cost_to_gain(self._txn, self._ctx, inode, parent)))
             self._names += 1
             named = directory.add_name(self._txn, self._ctx, inode, parent)
             directory.store(self._txn, named._replace(ctime_ns=inode.ctime_ns))
@@ -190,9 +163,15 @@ class _Batch:
 
     def charge(self, txn: WriteTxn, accounting: UsageAccounting) -> None:
         """Charge the accounts. This cannot be undone, so nothing may be refused after it."""
-        for one in self._directories.values():
-            self._charges.add(None, accounting.charge_files(one.files), (one.inode.ino,))
-        self._charges.apply(accounting)
+        self._places += [(one.inode.ino, accounting.charge_files(one.files)) for one in self._directories.values()]
+        if self._root is not None:
+            accounting.change_inode(*self._root)
+        accounting.open_trees(self._opened)
+        for owner, cost in self._owners:
+            accounting.charge(owner, cost)
+        accounting.add_to_directories(self._places)
+        for inode, limits in self._limits:
+            accounting.accounts.limit_tree(inode, limits)
         accounting.add_names(self._volume, self._names)
         for ino, (label, cookie) in self._removed.items():
             loaded_trash.record(txn, accounting, load(txn, ino), label, cookie)
@@ -243,14 +222,15 @@ class _Batch:
             raise FsError(errno.ENAMETOOLONG, f"the dump has more than the {DEPTH_MAX} levels of directories that are allowed")
         inode = self._made(node, ino, parent, DIRECTORY_SIZE, is_dir=True)
         if number:
-            self._charges.add(inode, usage.cost_of(inode), (parent,))
+            self._owners.append((inode, cost := usage.cost_of(inode)))
+            self._places.append((parent, cost))
             is_trash = inode.flags & TRASH and not node.parent
-            self._charges.opened.append((ino, 0 if is_trash else parent))
+            self._opened.append((ino, 0 if is_trash else parent))
         else:
-            self._charges.root = (load(self._txn, ino), inode)
+            self._root = (load(self._txn, ino), inode)
         if node.limits is not None:
             require_sound(node.limits)
-            self._charges.limits.append((inode, node.limits))
+            self._limits.append((inode, node.limits))
         self._directories[number] = _Directory(inode)  # stored at the end
 
     def _depth(self, ino: int) -> int:

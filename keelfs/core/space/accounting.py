@@ -234,16 +234,12 @@ class UsageAccounting:
     def add_inode(self, inode: Inode, parent: int = 0) -> None:
         """Charge a new inode, also to the directory `parent` if it has a name there."""
         cost = cost_of(inode)
-        self._charge(inode, cost, 1)
+        self.charge(inode, cost, 1)
         self.add_to_directory(parent, cost)
-
-    def charge(self, owner: Inode, cost: Cost) -> None:
-        """Charge several new inodes with the same owners and volume as `owner`."""
-        self._charge(owner, cost, 1)
 
     def remove_inode(self, inode: Inode) -> None:
         """Credit a deleted inode."""
-        self._charge(inode, cost_of(inode), -1)
+        self.charge(inode, cost_of(inode), -1)
         if inode.flags & TRASHED or not inode.parent:
             budgets.drop(self._txn, inode.ino)
 
@@ -265,22 +261,22 @@ class UsageAccounting:
         total = Cost()
         for same in owners.values():
             cost = Cost(sum([bytes_of(inode) for inode in same]), len(same), 0)
-            self._charge(same[0], cost, sign)
+            self.charge(same[0], cost, sign)
             total = total.plus(cost)
         return total
 
     def change_inode(self, old: Inode, new: Inode) -> None:
         """Account for a change of an inode's owners, allocation or attributes, also in the directories that hold its names."""
         if old.uid != new.uid or old.gid != new.gid:
-            self._charge(old, cost_of(old), -1)
-            self._charge(new, cost_of(new), 1)
+            self.charge(old, cost_of(old), -1)
+            self.charge(new, cost_of(new), 1)
         more = bytes_of(new) - bytes_of(old)
         if not more:
             return
         cost = Cost(more, 0, 0)
         # A new owner was charged the whole new cost above.
         if old.uid == new.uid and old.gid == new.gid:
-            self._charge(new, cost, 1)
+            self.charge(new, cost, 1)
         if old.parent:
             self.add_to_directory(old.parent, cost)
         elif old.nlink > 1 and not old.is_dir:
@@ -327,7 +323,8 @@ class UsageAccounting:
         for parent, _ in missing:
             self._txn.put(keys.link(inode.ino, parent), codec.encode_names(links[parent].number, size))
 
-    def _charge(self, inode: Inode, cost: Cost, sign: int) -> None:
+    def charge(self, inode: Inode, cost: Cost, sign: int = 1) -> None:
+        """Add a cost to the volume and the owners of an inode (-1: subtract it)."""
         volume, user, group = self.accounts.of(inode)
         volume.bytes += sign * cost.bytes
         volume.inodes += sign * (cost.files + cost.dirs)
