@@ -24,7 +24,7 @@ def set_xattr(txn: WriteTxn, ctx: Context, op: SetXattr) -> Result:
         raise FsError(errno.E2BIG, f"an attribute has at most {XATTR_VALUE_MAX} bytes, not {len(op.value)}")
     inode = load_for(txn, ctx, op.ino)
     if op.name in acl.NAMES:
-        return Result(0, "", acl_change.set_acl(txn, ctx, inode, op))
+        return Result(0, "", acl_change.set_acl(txn, ctx, inode, op, op.value))
     xattrs.require_change(txn, inode, space, op.cred)
     key = keys.xattr(op.ino, op.name)
     before = txn.get(key) if inode.xattr_bytes else None
@@ -48,7 +48,7 @@ def remove_xattr(txn: WriteTxn, ctx: Context, op: RemoveXattr) -> Result:
     space = xattrs.require_name(op.name)
     inode = load_for(txn, ctx, op.ino)
     if op.name in acl.NAMES:
-        return Result(0, "", acl_change.remove_acl(txn, ctx, inode, op))
+        return Result(0, "", acl_change.set_acl(txn, ctx, inode, op, b""))
     xattrs.require_change(txn, inode, space, op.cred)
     key = keys.xattr(op.ino, op.name)
     before = txn.get(key)

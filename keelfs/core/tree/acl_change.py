@@ -32,9 +32,9 @@ def require_support(txn: ReadTxn, inode: Inode) -> None:
         raise FsError(errno.EOPNOTSUPP, "the volume has ACLs off")
 
 
-def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
-    """Set or remove one of the inode's ACLs. Stores and returns the changed inode."""
-    wanted = acl.decode(op.value) if op.value else ()
+def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr | RemoveXattr, value: bytes) -> Inode:
+    """Set one of the inode's ACLs, or remove it if `value` is empty. Stores and returns the changed inode."""
+    wanted = acl.decode(value) if value else ()
     require_free(inode)
     require_support(txn, inode)
     if op.name == acl.DEFAULT and wanted and not inode.is_dir:
@@ -42,7 +42,7 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
     require_owner(inode, op.cred)
     require_as_checked(inode, op.checked)
     if not wanted:
-        return _removed(txn, ctx, inode, op.name)
+        return _replace(txn, ctx, inode, op.name, None, inode.mode) if number_of(inode, op.name) else inode
     acl.require_valid(wanted)
     if op.name == acl.DEFAULT:
         return _replace(txn, ctx, inode, op.name, wanted, inode.mode)
@@ -52,21 +52,8 @@ def set_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: SetXattr) -> Inode:
     return _replace(txn, ctx, inode, op.name, wanted if acl.says_more(wanted) else None, mode)
 
 
-def remove_acl(txn: WriteTxn, ctx: Context, inode: Inode, op: RemoveXattr) -> Inode:
-    """Remove one of the inode's ACLs; no error if it has none. Stores and returns the changed inode."""
-    require_free(inode)
-    require_support(txn, inode)
-    require_owner(inode, op.cred)
-    require_as_checked(inode, op.checked)
-    return _removed(txn, ctx, inode, op.name)
-
-
 def number_of(inode: Inode, name: bytes) -> int:
     return inode.acl if name == acl.ACCESS else inode.default_acl
-
-
-def _removed(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes) -> Inode:
-    return _replace(txn, ctx, inode, name, None, inode.mode) if number_of(inode, name) else inode
 
 
 def _replace(txn: WriteTxn, ctx: Context, inode: Inode, name: bytes, new: Acl | None, mode: int) -> Inode:
