@@ -57,15 +57,7 @@ def changed_limits(held: KeptAccount, request: admin_pb2.SetQuotaRequest) -> Lim
     if request.unset:
         return None
     before = held.limits or Limits(grace_s=GRACE_S)
-    return Limits(
-        request.bytes if request.HasField("bytes") else before.bytes,
-        request.inodes if request.HasField("inodes") else before.inodes,
-        request.soft_bytes if request.HasField("soft_bytes") else before.soft_bytes,
-        request.soft_inodes if request.HasField("soft_inodes") else before.soft_inodes,
-        request.grace_s if request.HasField("grace_s") else before.grace_s,
-        request.trash_bytes if request.HasField("trash_bytes") else before.trash_bytes,
-        request.trash_inodes if request.HasField("trash_inodes") else before.trash_inodes,
-    )
+    return before._replace(**{field.name: value for field, value in request.ListFields() if field.name in Limits._fields})
 
 
 def described(txn: ReadTxn, volume: Volume, one: OwnedAccount, now_ns: int, path: bytes = b"") -> admin_pb2.Quota:

@@ -20,7 +20,7 @@ from keelfs.core import codec, keys, reads
 from keelfs.core.context import load_known
 from keelfs.core.data import digests, extents
 from keelfs.core.errors import CorruptState
-from keelfs.core.inode import acl
+from keelfs.core.inode import acl_store
 from keelfs.core.inode.inode_flags import IMMUTABLE, TRASH, TRASHED
 from keelfs.core.model import Inode, Volume
 from keelfs.core.numbers import counter
@@ -256,17 +256,9 @@ class TreeWalk:
         for key, value in self._txn.scan(keys.xattrs(inode.ino)):
             node.xattrs.append(Xattr(name=key[9:], value=value))
             self._size += _RECORD_BYTES + len(key) + len(value)
-        for name, number in zip(acl.NAMES, (inode.acl, inode.default_acl), strict=True):
-            if not number:
-                continue
-            kept = self._txn.get(keys.acl(number))
-            if kept is None:
-                raise CorruptState(f"ACL {number} is missing")
-            self._size += _ACL_FACTOR * len(kept)
-            if name == acl.ACCESS:
-                node.acl = codec.decode_acl(kept).value
-            else:
-                node.default_acl = codec.decode_acl(kept).value
+        lists = [acl_store.kept(self._txn, number).value if number else b"" for number in (inode.acl, inode.default_acl)]
+        node.acl, node.default_acl = lists
+        self._size += sum([_RECORD_BYTES + _ACL_FACTOR * len(value) for value in lists if value])
 
     def _add_chunk(self, node: Node, index: int, value: bytes) -> None:
         chunk = Chunk(index=index, extents=value[1:])

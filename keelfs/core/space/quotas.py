@@ -114,8 +114,8 @@ def headroom(account: KeptAccount, now_ns: int) -> Headroom:
         return Headroom(None, None)
     # A soft limit acts as a hard one once it has been exceeded for longer than the grace period. A limit of 0 means none.
     late = account.since_ns and now_ns - account.since_ns > limits.grace_s * _NS
-    size = _least(limits.bytes or None, (limits.soft_bytes or None) if late else None)
-    inodes = _least(limits.inodes_max or None, (limits.soft_inodes or None) if late else None)
+    size = min(filter(None, (limits.bytes, limits.soft_bytes if late else 0)), default=None)
+    inodes = min(filter(None, (limits.inodes_max, limits.soft_inodes if late else 0)), default=None)
     return Headroom(
         None if size is None else max(size - account.bytes, 0),
         None if inodes is None else max(inodes - account.files - account.dirs, 0),
@@ -197,9 +197,3 @@ def byte_limits(txn: ReadTxn, inode: Inode, now_ns: int) -> dict[bytes, ByteLimi
         if account.limits is not None and (left := headroom(with_orphans(txn, number, account), now_ns).bytes) is not None:
             limits[keys.tree(number)] = ByteLimit(left, times)
     return limits
-
-
-def _least(one: int | None, other: int | None) -> int | None:
-    if one is None or other is None:
-        return other if one is None else one
-    return min(one, other)
