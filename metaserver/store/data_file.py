@@ -69,7 +69,7 @@ def extend_to_last_page(data: Path, env: lmdb.Environment) -> None:
     LMDB does not write pages that were allocated and dropped within one transaction. When those are the last ones the file
     ends early, which is harmless, but at the next start could not be told from a file that was cut.
     """
-    end = _last_page_end(env)
+    end = file_bytes(env)
     if data.stat().st_size < end:
         os.truncate(data, end)
 
@@ -79,7 +79,7 @@ def check_size(data: Path, env: lmdb.Environment, readonly: bool, verify: bool) 
 
     It can also be short by a crash right after a commit (extend_to_last_page); page_walk.py knows which of the two it is.
     """
-    short = data.stat().st_size < _last_page_end(env)
+    short = data.stat().st_size < file_bytes(env)
     if not short and not verify:
         return
     with translated(data):
@@ -88,5 +88,6 @@ def check_size(data: Path, env: lmdb.Environment, readonly: bool, verify: bool) 
             extend_to_last_page(data, env)
 
 
-def _last_page_end(env: lmdb.Environment) -> int:
+def file_bytes(env: lmdb.Environment) -> int:
+    """The size of the file according to its header."""
     return (env.info()["last_pgno"] + 1) * env.stat()["psize"]

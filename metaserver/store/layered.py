@@ -246,14 +246,6 @@ class LayeredStore:
             incoming.discard()
             raise
 
-    def grow(self, map_bytes: int) -> None:
-        """Like LmdbStore.grow."""
-        self._disk.grow(map_bytes)
-
-    def copy(self, directory: Path) -> None:
-        """Like LmdbStore.copy: copies the last checkpoint only."""
-        self._disk.copy(directory)
-
     def stat(self) -> StoreStat:
         """Figures about the data on disk."""
         return self._disk.stat()

@@ -156,7 +156,7 @@ class LmdbStore:
         try:
             value = self._txn.get(key)
         except lmdb.Error as e:
-            raise self._translate(e) from e
+            raise translate(e, self._path) from e
         if value is None and len(key) > KEY_MAX:
             check_key(key)
         return value
@@ -166,7 +166,7 @@ class LmdbStore:
         try:
             cursor = _first_of_scan(self._txn, prefix, after)
         except lmdb.Error as e:
-            raise self._translate(e) from e
+            raise translate(e, self._path) from e
         return self._walk(cursor, prefix) if cursor is not None and cursor.key().startswith(prefix) else iter(())
 
     def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
@@ -223,14 +223,14 @@ class LmdbStore:
         """End the readers that would let the file fill the disk."""
         self._env.reader_check()  # LMDB keeps the transactions of killed processes for ever
         for reader in list(self._readers):
-            grown = _file_bytes(self._env) - reader.file_bytes
+            grown = data_file.file_bytes(self._env) - reader.file_bytes
             if disk_space.fills_disk(self._path, grown):
                 _log.warning("a long read of the state was ended, because the disk fills up; add space", grown_mib=grown >> 20)
                 reader.close()
 
     def grow_in_time(self) -> None:
         """Enlarge the map long before it is full. Like `grow`."""
-        if (wanted := _map_for(self._map_bytes, _file_bytes(self._env))) > self._map_bytes:
+        if (wanted := _map_for(self._map_bytes, data_file.file_bytes(self._env))) > self._map_bytes:
             self.grow(wanted)
 
     def renew(self) -> None:
@@ -293,14 +293,6 @@ class LmdbStore:
             finally:
                 self._txn = self._env.begin()
 
-    def copy(self, directory: Path, *, compact: bool = True) -> None:
-        """Write a durable copy of the last checkpoint into an empty directory, as a separate store. Blocks; any thread may call
-        it."""
-        with translated(directory):
-            self._env.copy(str(directory), compact=compact)
-            data_file.sync(directory / "data.mdb")
-            sync_directory(directory, strict=True)
-
     def stat(self) -> StoreStat:
         with translated(self._path):
             main = self._txn.stat()
@@ -308,7 +300,7 @@ class LmdbStore:
         return StoreStat(
             entries=main["entries"] - 1,
             used_bytes=_used_bytes(self._txn),
-            file_bytes=_file_bytes(self._env),
+            file_bytes=data_file.file_bytes(self._env),
             map_bytes=info["map_size"],
             index_durable=self._record.index,
         )
@@ -328,7 +320,7 @@ class LmdbStore:
                     return
                 yield item
         except lmdb.Error as e:
-            raise self._translate(e) from e
+            raise translate(e, self._path) from e
 
     def _walk_and_abort(self, txn: lmdb.Transaction[bytes], cursor: lmdb.Cursor[bytes] | None) -> Iterator[tuple[bytes, bytes]]:
         try:
@@ -345,15 +337,12 @@ class LmdbStore:
         for reader in list(self._readers):
             reader.close()
 
-    def _translate(self, e: lmdb.Error) -> Exception:
-        return translate(e, self._path)
-
 
 class DiskReader:
     """One read transaction for use in another thread; implements view.BaseData."""
 
     def __init__(self, path: Path, env: lmdb.Environment, on_closed: Callable[[DiskReader], None]) -> None:
-        self.file_bytes: Final = _file_bytes(env)  # when the reader began
+        self.file_bytes: Final = data_file.file_bytes(env)  # when the reader began
         self._path = path
         self._env = env
         self._txn = env.begin()
@@ -432,10 +421,6 @@ def _map_for(map_bytes: int, file_bytes: int) -> int:
 def _used_bytes(txn: lmdb.Transaction[bytes]) -> int:
     stat = txn.stat()
     return (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]) * stat["psize"]
-
-
-def _file_bytes(env: lmdb.Environment) -> int:
-    return (env.info()["last_pgno"] + 1) * env.stat()["psize"]
 
 
 def _first_of_scan(txn: lmdb.Transaction[bytes], prefix: bytes, after: bytes) -> lmdb.Cursor[bytes] | None:

@@ -22,7 +22,7 @@ from itertools import chain, filterfalse
 from typing import Final
 
 from keelfs.core.chain import DELETED
-from keelfs.metaserver.store.pacing import STRETCH_KEYS, rest
+from keelfs.metaserver.store.pacing import dissolve
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, check_key
 
 #: Bytes that name a group: the prefix byte and an 8-byte id.
@@ -168,12 +168,9 @@ class Overlay:
         self.settle()  # these were digested when they were made
 
     def dissolve(self) -> None:
-        """Free the layer's memory in steps with pauses. Doing it at once would stop every thread for milliseconds."""
+        """Free the layer's memory in steps with pauses."""
         for part in (self._cache, self.changes, self._groups, self._sorted):
-            while part:
-                for _ in range(min(len(part), STRETCH_KEYS)):
-                    part.popitem()
-                rest()
+            dissolve(part)
         self._heads.clear()
 
     def _index(self) -> None:

@@ -13,7 +13,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Collection, Iterator
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
 #: Keys that are handled between two rests where each costs about half a microsecond.
 STRETCH_KEYS: Final = 256
@@ -29,6 +29,14 @@ _REST_S: Final = 50e-6
 def rest() -> None:
     """Let the event loop's thread run, if it wants to."""
     time.sleep(_REST_S)
+
+
+def dissolve(large: dict[bytes, Any]) -> None:
+    """Empty a dict in stretches. Freeing it at once would stop every thread for milliseconds."""
+    while large:
+        for _ in range(min(len(large), STRETCH_KEYS)):
+            large.popitem()
+        rest()
 
 
 def sorted_runs(keys: Collection[bytes]) -> Iterator[list[bytes]]:

@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from keelfs.core.write_buffer import merge
 from keelfs.metaserver.store import state_copy, state_stream
 from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES, Change
-from keelfs.metaserver.store.pacing import RUN_KEYS, STRETCH_KEYS, rest, sorted_runs
+from keelfs.metaserver.store.pacing import RUN_KEYS, STRETCH_KEYS, dissolve, rest, sorted_runs
 from keelfs.metaserver.store.pairs import RESERVED_BYTE, Pair
 
 #: Enough for most directories and files.
@@ -60,7 +60,7 @@ class View:
         """The first `count` pairs behind the key `after`, in order; by default all. Pauses at intervals for the event loop
         (pacing.py). Raises StoreError when closed meanwhile."""
         yield from islice(merge(self._changes_after(after), self._below(after)), count)
-        self._dissolve()
+        dissolve(self._changes)
 
     def copy(self) -> Iterator[bytes]:
         """The chunks of a state image: as LMDB copies the state (state_copy.py), or else as pairs. Raises StoreError."""
@@ -68,18 +68,11 @@ class View:
             yield from state_stream.encode(self.pairs())
         else:
             yield from state_copy.encode(file, self._changes_after(b""))
-            self._dissolve()
+            dissolve(self._changes)
 
     def _changes_after(self, after: bytes) -> Iterator[Change]:
         for run in sorted_runs(self._changes):
             yield from [(key, self._changes[key]) for key in run if key > after]
-            rest()
-
-    def _dissolve(self) -> None:
-        changes = self._changes
-        while changes:  # bit by bit, as Overlay.dissolve
-            for _ in range(min(len(changes), STRETCH_KEYS)):
-                changes.popitem()
             rest()
 
     def get(self, key: bytes) -> bytes | None:

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from keelfs.core.chain import DELETED, NO_DIGEST, fold
 from keelfs.metaserver.store.errors import StoreCorrupt
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.memory_store import MemoryStore
 
 Write = tuple[bytes, bytes | None]
@@ -155,12 +154,7 @@ def test_a_checkpoint_keeps_the_digest_of_its_own_index(tmp_path: Path) -> None:
     store.close()
     store = LayeredStore.open(tmp_path)
     assert (store.index_applied, store.digest) == (3, first)
-    (tmp_path / "copy").mkdir()
-    store.copy(tmp_path / "copy")
     store.close()
-    copy = LmdbStore.open(tmp_path / "copy", readonly=True)
-    assert copy.digest == first
-    copy.close()
 
 
 def rewrite_record(directory: Path, value: bytes) -> None:

@@ -209,7 +209,7 @@ def test_no_permission(filled: Path) -> None:
 
 
 def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:
-    store = LayeredStore.open(tmp_path, map_bytes=1 << 20)
+    store = LayeredStore(disk := LmdbStore.open(tmp_path, map_bytes=1 << 20))
     model: dict[bytes, bytes] = {}
     for index in range(1, 100):
         for n in range(100):
@@ -230,7 +230,7 @@ def test_a_full_map_loses_nothing_and_growing_it_helps(tmp_path: Path) -> None:
     store.mark_applied(index + 1)
     with pytest.raises(StoreFull, match="map size"):
         store.write_frozen()
-    store.grow(4 << 20)
+    disk.grow(4 << 20)
     assert dict(store.scan(b"I")) == model | {b"Inew": b"z"}
     store.write_frozen()
     store.checkpointed()

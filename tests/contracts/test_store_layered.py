@@ -293,23 +293,6 @@ def test_runs_are_the_sorted_keys_in_small_pieces(count: int) -> None:
     assert all(0 < len(run) <= max(RUN_KEYS, len(keys) // 1024) for run in runs)
 
 
-def test_a_copy_is_a_store_of_its_own(tmp_path: Path) -> None:
-    store = LayeredStore.open(tmp_path / "one")
-    for n in range(3000):
-        store.put(b"I%07d" % n, bytes(100))
-    store.mark_applied(11)
-    checkpoint(store)
-    store.put(b"Iz", b"not in the checkpoint")
-    (tmp_path / "two").mkdir()
-    store.copy(tmp_path / "two")
-    twin = LayeredStore.open(tmp_path / "two", create=False)
-    assert twin.index_applied == 12
-    assert len(list(twin.full_scan())) == 3000
-    assert twin.stat().entries == store.stat().entries == 3000
-    twin.close()
-    store.close()
-
-
 def test_a_reader_beside_the_writer_sees_checkpoints(tmp_path: Path) -> None:
     with pytest.raises(StoreMissing):
         LmdbStore.open(tmp_path, readonly=True)

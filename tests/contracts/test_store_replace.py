@@ -404,7 +404,7 @@ def test_a_view_is_the_state_of_its_index_while_entries_and_checkpoints_go_on(
 
 
 def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) -> None:
-    for end in (lambda: old.grow(1 << 31), lambda: bring(old, NEW), old.close):
+    for end in (lambda: old._disk.grow(1 << 31), lambda: bring(old, NEW), old.close):  # noqa: SLF001
         pairs = old.view().pairs()
         next(pairs)
         end()
