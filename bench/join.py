@@ -15,6 +15,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -42,7 +43,6 @@ from keelfs.metaserver import settings
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protos import meta_pb2 as pb
 from keelfs.raft.offline.founding import STATE_NAME
 
@@ -54,9 +54,9 @@ RATE_MIN: Final = 0.95
 _MADE: Final = "was made for a follower"  # raft/image/transfer.py
 
 
-def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
-    """A state with this many files, in key order. The core creates the first file, and the others are copies of it."""
-    small, cred = MemoryStore(), ops.Cred(0, 0)
+def pairs(small: LayeredStore, files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
+    """A state with this many files, in key order. The core creates the first file in `small`; the others are copies of it."""
+    cred = ops.Cred(0, 0)
 
     def apply(op: ops.Op) -> ops.Result:
         [result] = machine.apply(small, ops.Entry(1, time.time_ns(), (ops.Item(0, 0, 0, op),)))
@@ -79,7 +79,7 @@ def pairs(files: int, store: str) -> Iterator[tuple[bytes, bytes]]:
     small.mark_applied(1)
     inode, ino, cookie = codec.encode_inode(first), first.ino, made.first
     return heapq.merge(
-        small.full_scan(),
+        list(small.full_scan()),  # another thread reads the result
         ((keys.dentry(root, name_of(n)), codec.encode_dentry(ino + n, kind, cookie + n)) for n in copies),
         ((keys.inode(ino + n), inode) for n in copies),
         ((keys.listing(root, cookie + n), codec.encode_listing(ino + n, kind, name_of(n))) for n in copies),
@@ -92,8 +92,12 @@ def name_of(number: int) -> bytes:
 
 async def write_state(data: Path, files: int, store: str) -> None:
     """Write the state that `pairs` gives into a node's directory."""
-    with closing(LayeredStore.open(data / STATE_NAME)) as state:
-        await Applier(state).install(1, state.digest, state_stream.encode(pairs(files, store)))
+    with (
+        tempfile.TemporaryDirectory() as scratch,
+        closing(LayeredStore.open(Path(scratch))) as small,
+        closing(LayeredStore.open(data / STATE_NAME)) as state,
+    ):
+        await Applier(state).install(1, state.digest, state_stream.encode(pairs(small, files, store)))
 
 
 def new_node(name: str) -> NodeSettings:

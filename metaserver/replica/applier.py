@@ -24,8 +24,8 @@ from itertools import chain
 from typing import Any, Final, NamedTuple, cast
 
 from keelfs.base.log import get_logger
-from keelfs.core import keys, machine, reads, volumes
-from keelfs.core.cluster import succession
+from keelfs.core import codec, keys, machine, reads, volumes
+from keelfs.core.cluster import formats, succession
 from keelfs.core.entry import Entry, Item, Result, Run
 from keelfs.core.errors import DETERMINISTIC, CorruptState
 from keelfs.core.txn import ReadTxn, WriteTxn
@@ -42,7 +42,6 @@ from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_di
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull, WouldBlock
 from keelfs.metaserver.store.marks import Marks, StateDigest
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.metaserver.store.prefetcher import LOG, Prefetcher
 from keelfs.metaserver.store.view import View
 from keelfs.raft.api import UNFINISHED
@@ -328,10 +327,8 @@ def _write_incoming(store: Store, index: int, digest: bytes, chunks: Iterator[by
         else:
             for run in state_stream.decode(chain([first], rest)):
                 incoming.add(run)
-        about = MemoryStore()
         if (value := incoming.get(keys.FORMAT)) is not None:
-            about.put(keys.FORMAT, value)
-        machine.require_format(about)
+            formats.require_known(codec.decode_counter(value))
         incoming.finish()
     except BaseException as error:
         incoming.discard()

@@ -14,5 +14,4 @@ spool         what checkpoints write while another process scans the state
 disk_space    how much of the disk readers and copies may take
 incoming      another state, until it takes the place of this one
 marks         digests of key ranges at marked indexes
-memory_store  the twin without a disk, for tests and simulation
 """

@@ -22,7 +22,6 @@ from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.serving.queries import Queries
 from keelfs.metaserver.session import acknowledgements, budgets, stalls
 from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
@@ -31,6 +30,7 @@ from keelfs.raft.api import UNFINISHED
 from tests.access.granted import Site
 from tests.access.test_limits import live, survey
 from tests.access.test_token_shares import claim, site
+from tests.kit.memory_store import MemoryStore
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import let_pass, until
 

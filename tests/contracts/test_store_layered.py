@@ -18,9 +18,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from keelfs.metaserver.store.errors import StoreMissing
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.metaserver.store.overlay import Overlay
 from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
+from tests.kit.memory_store import MemoryStore
 
 #: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
 KEY_LIST = [

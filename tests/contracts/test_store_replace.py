@@ -24,8 +24,8 @@ from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreFull
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.forks import Fork
+from tests.kit.memory_store import MemoryStore
 
 NEW_DIGEST = b"n" * 16
 NEW_INDEX = 900

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.kit.memory_store import MemoryStore
 
 
 def checkpoint(store: LayeredStore) -> None:

@@ -14,7 +14,7 @@ from keelfs.core import entry as e
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
 from keelfs.core.model import Ino
-from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.kit.memory_store import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 

@@ -23,8 +23,8 @@ from keelfs.core.entry import ROOT, Cred, Entry, Item, MirrorRecord
 from keelfs.core.errors import FsError
 from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
 from keelfs.core.ops import compact_chunk
-from keelfs.metaserver.store.memory_store import MemoryStore
 from tests import acl_text
+from tests.kit.memory_store import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 LISTS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")

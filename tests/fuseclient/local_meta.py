@@ -38,9 +38,9 @@ from keelfs.metaserver.replica.writes import Writes
 from keelfs.metaserver.resources import ServerResources
 from keelfs.metaserver.session.endings import DETACHED
 from keelfs.metaserver.session.turns import Share
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
+from tests.kit.memory_store import MemoryStore
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from keelfs.core import reads
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
-from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.kit.memory_store import MemoryStore
 
 
 class InstantLog:

@@ -23,7 +23,7 @@ from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.marks import MARKS_MAX, WAITING_MAX
-from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.kit.memory_store import MemoryStore
 from tests.waiting import let_pass_async, until
 
 DEADLINE_S = 60.0

@@ -13,9 +13,9 @@ from test_changelog_feed import feed, records
 from keelfs.core import invariants, keys, reads, volumes
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from tests.kit.memory_store import MemoryStore
 from tests.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

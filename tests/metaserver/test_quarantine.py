@@ -21,7 +21,7 @@ from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed, Proposal
 from keelfs.metaserver.store.api import Store
 from keelfs.metaserver.store.layered import LayeredStore
-from keelfs.metaserver.store.memory_store import MemoryStore
+from tests.kit.memory_store import MemoryStore
 
 ONE, TWO = 1, 2
 

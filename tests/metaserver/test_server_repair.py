@@ -16,8 +16,8 @@ from keelfs.core.model import KeyChange
 from keelfs.metaserver.admin import admin_service as admin_module
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protos import raft_pb2
+from tests.kit.memory_store import MemoryStore
 
 
 class Log:

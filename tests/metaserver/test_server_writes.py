@@ -15,8 +15,8 @@ from keelfs.core.entry import Item, Result
 from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
+from tests.kit.memory_store import MemoryStore
 
 OP = ops.CloseSession(1, False)
 
