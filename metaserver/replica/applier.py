@@ -38,9 +38,10 @@ from keelfs.metaserver.replica.damage import KnownDamage
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.stepwise import Application, Steps
 from keelfs.metaserver.store import marks, state_copy, state_stream
-from keelfs.metaserver.store.api import Incoming, Store, check_applied, check_digest
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreClosed, StoreDenied, StoreError, StoreFull, WouldBlock
+from keelfs.metaserver.store.incoming import IncomingFile
+from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.marks import Marks, StateDigest
 from keelfs.metaserver.store.prefetcher import LOG, Prefetcher
 from keelfs.metaserver.store.view import View
@@ -104,7 +105,7 @@ class Applier:
 
     def __init__(
         self,
-        store: Store,
+        store: LayeredStore,
         apply: Steps = machine.steps,
         *,
         checkpointer: Checkpointer | None = None,
@@ -257,13 +258,8 @@ class Applier:
         return capture
 
     async def install(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> None:
-        """Replace the state with a state image (keelfs.raft.api). Open views end: reading a capture or computing a mark fails.
-
-        Open views end: reading a capture or computing a mark fails meanwhile.
-        """
+        """Replace the state with a state image (keelfs.raft.api). Open views end, so captures and marks fail."""
         async with self._installing, self._checkpointer.paused() if self._checkpointer is not None else nullcontext():
-            check_applied(self._store.index_applied, index)
-            check_digest(digest)
             incoming = await self._receive(index, digest, chunks)
             try:
                 self._store.adopt(incoming)
@@ -284,7 +280,7 @@ class Applier:
             capture.close()
         await self._marks.close()
 
-    async def _receive(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> Incoming:
+    async def _receive(self, index: int, digest: bytes, chunks: Iterator[bytes]) -> IncomingFile:
         stop = threading.Event()
         work = asyncio.ensure_future(asyncio.to_thread(_receive, self._store, index, digest, chunks, stop))
         try:
@@ -310,7 +306,7 @@ def _rehearse(entry: Entry, txn: ReadTxn) -> None:
     machine.apply(WriteBuffer(cast(WriteTxn, txn)), entry)  # a buffer writes below only when it is committed
 
 
-def _receive(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> Incoming:
+def _receive(store: LayeredStore, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> IncomingFile:
     """Write the new state next to the current one, completely or not at all. Runs in a worker thread."""
     try:
         return _write_incoming(store, index, digest, chunks, stop)
@@ -318,7 +314,9 @@ def _receive(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], s
         raise _os_error(error) from error
 
 
-def _write_incoming(store: Store, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event) -> Incoming:
+def _write_incoming(
+    store: LayeredStore, index: int, digest: bytes, chunks: Iterator[bytes], stop: threading.Event
+) -> IncomingFile:
     incoming = store.receive(index, digest)
     try:
         first, rest = next(chunks, b""), _until(stop, chunks)

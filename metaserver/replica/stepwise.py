@@ -14,7 +14,7 @@ from keelfs.core.entry import Entry, Result
 from keelfs.core.txn import WriteTxn
 from keelfs.core.write_buffer import RecordingBuffer, write_all
 from keelfs.metaserver.limits.watchdog import WATCHDOG
-from keelfs.metaserver.store.api import Store
+from keelfs.metaserver.store.layered import LayeredStore
 
 Steps = Callable[[WriteTxn, Entry], Iterable[Result | None]]
 
@@ -35,7 +35,7 @@ class _Target:
 class Application:
     """Applies one entry: call `advance` until True. `costs`: CPU seconds of the last step's costly operations, by position."""
 
-    def __init__(self, store: Store, apply: Steps, entry: Entry, *, may_pause: bool) -> None:
+    def __init__(self, store: LayeredStore, apply: Steps, entry: Entry, *, may_pause: bool) -> None:
         self.entry: Final = entry
         self.results: list[Result] = []
         self.costs: dict[int, float] = {}

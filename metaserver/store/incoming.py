@@ -32,7 +32,7 @@ _SYNC_BYTES: Final = 32 << 20
 
 
 class IncomingFile:
-    """Implements api.Incoming."""
+    """Another state that is being received. Its methods raise StoreFull and other StoreErrors."""
 
     def __init__(self, path: Path, new: StoreRecord, map_bytes: int) -> None:
         """Create the file, in place of any other at `path`. Raises StoreFull, StoreError."""
@@ -46,6 +46,7 @@ class IncomingFile:
         self._uncommitted = self._unsynced = 0
         self.finished = False
         #: Whether the file has its final name. After that, a file at `path` belongs to another object.
+        #: If `adopt` failed after that, it is unknown which of the two states a restart finds.
         self.adopted = False
         try:
             with translated(path):
@@ -72,6 +73,7 @@ class IncomingFile:
         self._txn.put(record.KEY, record.pack(self._record))
 
     def add_copy(self, file: Iterable[bytes], changes: Iterable[list[Change]]) -> None:
+        """Take an LMDB file and apply changes to it. This replaces `add`. Raises ValueError for an empty file."""
         self.discard()
         with translated(self.path):
             with open(os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as out:
@@ -96,10 +98,12 @@ class IncomingFile:
             self._keys = txn.stat()["entries"]
 
     def get(self, key: bytes) -> bytes | None:
+        """A value that was received, before `finish`."""
         with translated(self.path):
             return self._open()[1].get(key)
 
     def add(self, run: list[Pair]) -> None:
+        """Add pairs in ascending order, after the earlier ones."""
         env, txn = self._open()
         with translated(self.path):
             txn.cursor().putmulti(run, append=True)
@@ -117,6 +121,7 @@ class IncomingFile:
         rest()
 
     def finish(self) -> None:
+        """Complete the state and make it durable."""
         env, txn = self._open()
         with translated(self.path):
             self._txn = None
@@ -132,6 +137,7 @@ class IncomingFile:
         self.finished = True
 
     def discard(self) -> None:
+        """Remove everything received. Raises nothing; does nothing after `adopt`."""
         env, txn, self._env, self._txn = self._env, self._txn, None, None
         with suppress(lmdb.Error):
             if txn is not None:

@@ -24,18 +24,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from keelfs.core.chain import fold
+from keelfs.core.chain import DIGEST_BYTES, fold
 from keelfs.core.txn import ReadTxn
 from keelfs.core.write_buffer import merge
-from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
 from keelfs.metaserver.store.incoming import IncomingFile
-from keelfs.metaserver.store.lmdb_store import MAP_BYTES, LmdbStore, StoreStat
+from keelfs.metaserver.store.lmdb_store import MAP_BYTES, DiskReader, LmdbStore, StoreStat
 from keelfs.metaserver.store.overlay import ABSENT, Overlay
 from keelfs.metaserver.store.pacing import STRETCH_KEYS
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE
 from keelfs.metaserver.store.residency import ResidentReads
 from keelfs.metaserver.store.spool import Spool
-from keelfs.metaserver.store.view import BaseData, View
+from keelfs.metaserver.store.view import View
 
 _T = TypeVar("_T")
 
@@ -51,8 +50,17 @@ class _Cache(dict[bytes, bytes | None]):
     __missing__: Callable[[bytes], bytes | None]
 
 
+def check_applied(current: int, index: int) -> None:
+    if index < current:
+        raise ValueError(f"applied index goes back from {current} to {index}")
+
+
 class LayeredStore:
-    """Implements api.Store, and so the core's WriteTxn. `get` is the cache's own method, `put` and `delete` the hot layer's."""
+    """The core's WriteTxn on a node. `get` is the cache's own method, `put` and `delete` the hot layer's.
+
+    `index_applied` is the last entry whose effects are in the map, and `digest` the chain digest at that index (chain.py).
+    `writes`: those since the last `mark_applied`, as chain.py lists them. Do not keep them.
+    """
 
     def __init__(self, disk: LmdbStore) -> None:
         self._disk = disk
@@ -79,6 +87,7 @@ class LayeredStore:
 
     @property
     def index_durable(self) -> int:
+        """The index whose state survives a power loss without the log."""
         return self._disk.index
 
     @property
@@ -133,7 +142,7 @@ class LayeredStore:
         """The changes in memory, the newest first. Another thread may look up single keys, and gets no consistent state."""
         return [layer.changes for layer in (self._hot, self._frozen) if layer is not None]
 
-    def disk_reader(self) -> BaseData:
+    def disk_reader(self) -> DiskReader:
         """Like LmdbStore.reader."""
         return self._disk.reader()
 
@@ -149,6 +158,7 @@ class LayeredStore:
                 spool.path.unlink()
 
     def mark_applied(self, index: int) -> None:
+        """Assign the writes since the last call to the entries up to `index`, and add them to the digest."""
         check_applied(self.index_applied, index)
         hot = self._hot
         self.digest = fold(self.digest, index, hot.trace)
@@ -158,29 +168,37 @@ class LayeredStore:
         self.index_applied = index
 
     def take_back(self) -> list[bytes]:
+        """Undo the writes since the last `mark_applied`, and return them as chain.py lists them. Ends open scans."""
         writes = self._hot.trace.copy()
         self._hot.take_back()
         return writes
 
     def skip(self, index: int) -> None:
+        """Advance past entries that wrote nothing and are not in the digest. Raises RuntimeError when something was written."""
         check_applied(self.index_applied, index)
         self._require_whole()
         self.index_applied = index
 
     def view(self) -> View:
+        """The state at `index_applied`, for another thread. Close it. Raises RuntimeError in the middle of an entry."""
         self._require_whole()
         hot, frozen = self._hot.changes, self._frozen
         changes = {**frozen.changes, **hot} if frozen is not None else dict(hot)
         return View(self._disk.reader(), changes, self.index_applied, self.digest)
 
     def receive(self, index: int, digest: bytes) -> IncomingFile:
+        """Start receiving the state of `index`. One at a time. Raises ValueError when the index would go back, StoreError."""
         check_applied(self.index_applied, index)
-        check_digest(digest)
+        if len(digest) != DIGEST_BYTES:
+            raise ValueError(f"a digest has {DIGEST_BYTES} bytes, not {len(digest)}")
         return self._disk.receive(index, digest)
 
-    def adopt(self, incoming: Incoming) -> None:
-        if not isinstance(incoming, IncomingFile):
-            raise TypeError(f"not made by `receive`: {incoming!r}")
+    def adopt(self, incoming: IncomingFile) -> None:
+        """Replace this state with `incoming`, which must be finished. `index_applied` and `index_durable` become its index, and
+        views end. A crash at any moment leaves one state or the other. Bound methods stay valid, scans do not.
+
+        No checkpoint or entry may be in progress. After StoreError, `incoming.adopted` says whether the state was replaced.
+        """
         check_applied(self.index_applied, incoming.index)
         self._resident.forget()
         self._disk.adopt(incoming)
@@ -226,6 +244,7 @@ class LayeredStore:
         self.checkpointed()
 
     def full_scan(self) -> Iterator[tuple[bytes, bytes]]:
+        """All pairs in key order as of the call, unaffected by later writes."""
         merged = self._disk.full_scan()
         for layer in (self._frozen, self._hot):
             if layer is not None and layer.changes:
@@ -251,6 +270,7 @@ class LayeredStore:
         return self._disk.stat()
 
     def close(self) -> None:
+        """Close the files. Changes that are not durable are only in the log."""
         self._recent.clear()
         self._resident.forget()
         self._disk.close()

@@ -254,7 +254,7 @@ class LmdbStore:
         return IncomingFile(_incoming(self._data), StoreRecord(index, digest), self._map_bytes)
 
     def adopt(self, incoming: IncomingFile) -> None:
-        """Switch atomically to the incoming state, by a rename (see api.Store.adopt).
+        """Switch atomically to the incoming state, by a rename (see LayeredStore.adopt).
 
         LMDB keeps in lock.mdb the number of the last transaction *of this file*. So lock.mdb is removed as well, before the
         rename and after it, in case an external reader has created it in between. Readers keep the old data that they have
@@ -339,7 +339,7 @@ class LmdbStore:
 
 
 class DiskReader:
-    """One read transaction for use in another thread; implements view.BaseData."""
+    """One read transaction for use in another thread: the data below the changes of a View."""
 
     def __init__(self, path: Path, env: lmdb.Environment, on_closed: Callable[[DiskReader], None]) -> None:
         self.file_bytes: Final = data_file.file_bytes(env)  # when the reader began

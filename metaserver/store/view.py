@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
-from typing import Final, Protocol
+from typing import Final
 
 from keelfs.core.write_buffer import merge
-from keelfs.metaserver.store import state_copy, state_stream
+from keelfs.metaserver.store import state_copy
+from keelfs.metaserver.store.lmdb_store import DiskReader
 from keelfs.metaserver.store.overlay import ABSENT, GROUP_BYTES, Change
 from keelfs.metaserver.store.pacing import RUN_KEYS, STRETCH_KEYS, dissolve, rest, sorted_runs
 from keelfs.metaserver.store.pairs import RESERVED_BYTE, Pair
@@ -27,27 +28,11 @@ _FIRST_PAGE: Final = 16
 _BEFORE_ALL: Final = bytes([RESERVED_BYTE, 0xFF])
 
 
-class BaseData(Protocol):
-    """The data below the changes."""
-
-    def copy(self) -> Iterator[bytes] | None:
-        """The data as an LMDB file, in pieces; None if there is no file. Raises StoreError, also during iteration."""
-
-    def get(self, key: bytes) -> bytes | None:
-        """The value, or None. Raises StoreError."""
-
-    def page(self, prefix: bytes, after: bytes, count: int) -> list[Pair]:
-        """The next pairs of a scan, as in ReadTxn.scan; empty at the end. Raises StoreError."""
-
-    def close(self) -> None:
-        """Release the data. Thread-safe; may be called again."""
-
-
 class View:
     """The state as of one index. Use either `pairs` or `copy`, once and in one thread, or the methods of ReadTxn, by one thread
     at a time. Any thread may call `close`."""
 
-    def __init__(self, source: BaseData, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
+    def __init__(self, source: DiskReader, changes: dict[bytes, bytes | None], index: int, digest: bytes) -> None:
         """`changes` must belong to this view alone."""
         self._source = source
         self._changes = changes
@@ -63,12 +48,9 @@ class View:
         dissolve(self._changes)
 
     def copy(self) -> Iterator[bytes]:
-        """The chunks of a state image: as LMDB copies the state (state_copy.py), or else as pairs. Raises StoreError."""
-        if (file := self._source.copy()) is None:
-            yield from state_stream.encode(self.pairs())
-        else:
-            yield from state_copy.encode(file, self._changes_after(b""))
-            dissolve(self._changes)
+        """The chunks of a state image, as LMDB copies the state (state_copy.py). Raises StoreError."""
+        yield from state_copy.encode(self._source.copy(), self._changes_after(b""))
+        dissolve(self._changes)
 
     def _changes_after(self, after: bytes) -> Iterator[Change]:
         for run in sorted_runs(self._changes):

@@ -123,10 +123,6 @@ def test_the_order_of_moves_is_enforced(old: LayeredStore) -> None:
         old.adopt(incoming)
     incoming.discard()
     incoming.discard()
-    with pytest.raises(TypeError):
-        old.adopt(MemoryStore().receive(NEW_INDEX + 2, NEW_DIGEST))
-    with pytest.raises(TypeError):
-        MemoryStore().adopt(old.receive(NEW_INDEX + 2, NEW_DIGEST))
     assert dict(old.full_scan()) == OLD
 
 
@@ -412,7 +408,7 @@ def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) ->
             list(pairs)
 
 
-def test_no_digest_is_of_sixteen_bytes() -> None:
-    for store in (MemoryStore(),):
+def test_no_digest_is_of_sixteen_bytes(old: LayeredStore) -> None:
+    for store in (MemoryStore(), old):
         with pytest.raises(ValueError, match="16 bytes"):
-            store.receive(1, NO_DIGEST[1:])
+            store.receive(store.index_applied + 1, NO_DIGEST[1:])

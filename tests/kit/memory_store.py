@@ -10,16 +10,17 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 
-from keelfs.core.chain import DELETED, NO_DIGEST, fold
-from keelfs.metaserver.store.api import Incoming, check_applied, check_digest
+from keelfs.core.chain import DELETED, DIGEST_BYTES, NO_DIGEST, fold
+from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.errors import StoreClosed
+from keelfs.metaserver.store.layered import check_applied
 from keelfs.metaserver.store.overlay import Change
 from keelfs.metaserver.store.pairs import KEY_MAX, RESERVED_BYTE, Pair, check_key
 from keelfs.metaserver.store.view import View
 
 
 class MemoryStore:
-    """Implements api.Store. Nothing in it is ever durable, although an adopted state claims to be."""
+    """Stands in for LayeredStore. Nothing in it is ever durable, although an adopted state claims to be."""
 
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
@@ -80,16 +81,15 @@ class MemoryStore:
 
     def view(self) -> View:
         self._require_whole()
-        return View(_Pairs(sorted(self._values.items())), {}, self.index_applied, self.digest)
+        return _View(_Pairs(sorted(self._values.items())), {}, self.index_applied, self.digest)
 
     def receive(self, index: int, digest: bytes) -> IncomingPairs:
         check_applied(self.index_applied, index)
-        check_digest(digest)
+        if len(digest) != DIGEST_BYTES:
+            raise ValueError(f"a digest has {DIGEST_BYTES} bytes, not {len(digest)}")
         return IncomingPairs(index, digest)
 
-    def adopt(self, incoming: Incoming) -> None:
-        if not isinstance(incoming, IncomingPairs):
-            raise TypeError(f"not made by `receive`: {incoming!r}")
+    def adopt(self, incoming: IncomingPairs) -> None:
         if not incoming.finished:
             raise RuntimeError("the incoming state is not finished")
         check_applied(self.index_applied, incoming.index)
@@ -139,14 +139,17 @@ class MemoryStore:
             raise RuntimeError("the store was written to during a scan")
 
 
+class _View(View):
+    def copy(self) -> Iterator[bytes]:
+        """There is no file, so a state image is a stream of pairs."""
+        return state_stream.encode(self.pairs())
+
+
 class _Pairs:
-    """A view.BaseData."""
+    """Stands in for DiskReader."""
 
     def __init__(self, pairs: list[Pair]) -> None:
         self._pairs: list[Pair] | None = pairs
-
-    def copy(self) -> None:
-        return None
 
     def get(self, key: bytes) -> bytes | None:
         return next((value for found, value in self.page(key, b"", 1) if found == key), None)
@@ -165,7 +168,7 @@ class _Pairs:
 
 
 class IncomingPairs:
-    """Implements api.Incoming."""
+    """Stands in for IncomingFile."""
 
     def __init__(self, index: int, digest: bytes) -> None:
         self.index = index

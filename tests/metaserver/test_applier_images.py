@@ -18,7 +18,6 @@ from keelfs.core.chain import NO_DIGEST
 from keelfs.core.cluster import formats
 from keelfs.metaserver.replica.applier import CAPTURES_MAX, Applier, Proposal
 from keelfs.metaserver.store import state_stream
-from keelfs.metaserver.store.api import Store
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
@@ -43,7 +42,7 @@ def write_all(txn: Any, entry: Any) -> list[Any]:
 class Node:
     """A state machine over a store, and the dict that its state must be after each entry."""
 
-    def __init__(self, store: Store, seed: int = 1) -> None:
+    def __init__(self, store: LayeredStore | MemoryStore, seed: int = 1) -> None:
         self.store = store
         self.checkpointer: Checkpointer | None = None
         if isinstance(store, LayeredStore):
@@ -128,7 +127,7 @@ async def state_in(chunks: list[bytes]) -> dict[bytes, bytes]:
             await node.end()
 
 
-def pairs_of(store: Store) -> dict[bytes, bytes]:
+def pairs_of(store: LayeredStore | MemoryStore) -> dict[bytes, bytes]:
     return dict(store.full_scan())
 
 

@@ -19,7 +19,6 @@ from keelfs.core.repair import plan, steps
 from keelfs.core.volumes import NEW
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed, Proposal
-from keelfs.metaserver.store.api import Store
 from keelfs.metaserver.store.layered import LayeredStore
 from tests.kit.memory_store import MemoryStore
 
@@ -33,7 +32,7 @@ class Cluster:
     def __init__(self, directory: Path, waived: tuple[int, ...] = ()) -> None:
         directory.mkdir(exist_ok=True)
         self.layered = LayeredStore.open(directory / "state")
-        self.stores: tuple[Store, ...] = (MemoryStore(), self.layered)
+        self.stores: tuple[LayeredStore | MemoryStore, ...] = (MemoryStore(), self.layered)
         self.appliers = [Applier(store, waived=waived) for store in self.stores]
         self.log: list[tuple[Entry, bytes]] = []
         self.seqs = {ONE: 0, TWO: 0}
@@ -66,7 +65,7 @@ class Cluster:
     def create(self, volume: int, name: bytes) -> ops.Create:
         return ops.Create(self.roots[volume], name, 0o644, 0, False, ROOT)
 
-    def damage(self, change: Callable[[Store], None]) -> None:
+    def damage(self, change: Callable[[LayeredStore | MemoryStore], None]) -> None:
         """The same on all replicas, as a defect does it."""
         index = self.stores[0].index_applied + 1
         for store in self.stores:
