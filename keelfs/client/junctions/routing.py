@@ -331,7 +331,7 @@ class _Routed:
             for target in unsaved & {*map(volumes.moves.get, (ino, *await self.way_up(parent, self._tree.root)))}:
                 meta = (await volumes.client_of(target)).meta
                 await result_of(meta.drained())
-                if meta.router is not None and meta.router.has_loss():
+                if meta.router is not None and meta.router.journal.has_loss:
                     why = f"its copy in volume {target.name!r} may have been set aside; see the log, then sync the mount point"
                     _log.error(f"a moved file is not removed: {why}")
                     raise FsError(errno.EIO, why)

@@ -185,7 +185,7 @@ class AttachedVolumes:
     def unsaved(self) -> set[AttachedVolume]:
         """The volumes with changes that are not durable, or with a loss that no fsync of their root has reported."""
         clients = zip((self.top, *self.open), self.clients(), strict=True)
-        found = {volume for volume, one in clients if one.meta.router is not None and not one.meta.router.is_settled()}
+        found = {volume for volume, one in clients if one.meta.router is not None and not one.meta.router.journal.is_settled}
         return found.union(map(self.named, self.log.unsaved()))
 
     def named(self, name: str) -> AttachedVolume:
@@ -298,7 +298,7 @@ class AttachedVolumes:
             for volume, one in self.open.items()
             if not (volume.calls or one.files.cache.files or one.files.cache.handles.dirs)
             and (one.meta.connected or one.meta.sender.error is not None)
-            and (one.meta.router is None or one.meta.router.is_settled())
+            and (one.meta.router is None or one.meta.router.journal.is_settled)
         ]
         return sorted(found, key=lambda volume: volume.used_s)
 

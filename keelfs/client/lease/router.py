@@ -70,15 +70,6 @@ class Router:
         self.journal.use(packer)
         self.state.contents_max = min(self.state.contents_max, buffer_bytes // 4)
 
-    def settled(self, ino: int) -> asyncio.Future[None] | None:
-        return self.journal.settled(ino)
-
-    def is_settled(self) -> bool:
-        return self.journal.is_settled
-
-    def has_loss(self) -> bool:
-        return self.journal.has_loss
-
     def drained(self) -> asyncio.Future[None] | None:
         return self.journal.reached(self.journal.last)
 
@@ -107,9 +98,6 @@ class Router:
     def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None:
         for notification in notifications:
             self.held.notified(notification)
-
-    def cancelled(self, answer: _Answer) -> bool:
-        return self.journal.cancelled(answer)
 
     # --- reads ---
 

@@ -49,8 +49,22 @@ def own_cred() -> pb.Cred:
     return pb.Cred(uid=os.geteuid(), gid=os.getegid(), groups=os.getgroups(), enforce=True)
 
 
+class WriteBack(Protocol):
+    """The changes that the service has not answered yet. lease/journal.py implements and documents it."""
+
+    @property
+    def is_settled(self) -> bool: ...
+    @property
+    def has_loss(self) -> bool: ...
+    def settled(self, ino: int) -> asyncio.Future[None] | None: ...
+    def cancelled(self, answer: asyncio.Future[pb.Response]) -> bool: ...
+
+
 class LeaseRouter(Protocol):
     """Answers the requests that exclusive leases cover, and sends the others on. lease/router.py implements it."""
+
+    @property
+    def journal(self) -> WriteBack: ...
 
     @property
     def leased(self) -> Collection[int]:
@@ -63,9 +77,6 @@ class LeaseRouter(Protocol):
     # as in MetaClient
     def read(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
     def change(self, request: pb.Request) -> asyncio.Future[pb.Response]: ...
-    def settled(self, ino: int) -> asyncio.Future[None] | None: ...
-    def is_settled(self) -> bool: ...
-    def has_loss(self) -> bool: ...
     def drained(self) -> asyncio.Future[None] | None: ...
     def commit_here(self, request: pb.Request) -> pb.Response | None: ...
     def closing(self, ino: int) -> asyncio.Future[None] | None: ...
@@ -76,7 +87,6 @@ class LeaseRouter(Protocol):
     def reset(self, reason: str) -> None: ...
     def session_ended(self, error: FsError) -> None: ...
     def frame_delivered(self, notifications: Sequence[pb.Notification]) -> None: ...
-    def cancelled(self, answer: asyncio.Future[pb.Response]) -> bool: ...
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -138,7 +148,7 @@ class MetaClient:
         events.session_ended.subscribe(self._session_ended)
         self.router = None if router is None else router(self)
         if self.router is not None:
-            session.on_cancelled = self.router.cancelled
+            session.on_cancelled = self.router.journal.cancelled
             events.needs_lease.subscribe(self._has_leases)
             events.reset.subscribe(self.router.reset)
             events.session_ended.subscribe(self.router.session_ended)
@@ -231,7 +241,7 @@ class MetaClient:
         return self.router is not None and ino in self.router.leased
 
     def settled(self, ino: int = 0) -> asyncio.Future[None] | None:
-        return None if self.router is None else self.router.settled(ino)
+        return None if self.router is None else self.router.journal.settled(ino)
 
     def drained(self) -> asyncio.Future[None] | None:
         return None if self.router is None else self.router.drained()
