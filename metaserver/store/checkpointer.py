@@ -28,6 +28,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from keelfs.base.clock import Timer
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 
@@ -65,11 +66,6 @@ class Beside(Protocol):
     def written(self) -> None: ...
 
 
-class CheckpointTimer(Protocol):
-    def cancel(self) -> None:
-        """Cancel the scheduled call."""
-
-
 class Checkpointer:
     def __init__(
         self,
@@ -78,7 +74,7 @@ class Checkpointer:
         on_durable: Callable[[int], None],
         on_failed: Callable[[StoreError], None],
         bounds: CheckpointBounds = CheckpointBounds(),
-        call_later: Callable[[float, Callable[[], None]], CheckpointTimer] | None = None,
+        call_later: Callable[[float, Callable[[], None]], Timer] | None = None,
         beside: Beside | None = None,
     ) -> None:
         """`call_later` is the timer: that of the running loop, unless a test provides its own."""
@@ -195,7 +191,7 @@ class Checkpointer:
             if not self._closing:
                 await self._attempt()
 
-    def _arm(self) -> CheckpointTimer:
+    def _arm(self) -> Timer:
         call_later = self._call_later or asyncio.get_running_loop().call_later
         return call_later(self._bounds.interval_s, self._due.set)
 
