@@ -56,6 +56,12 @@ def privileges(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new leader in this process hardly waits for earlier sessions. Only for tests whose clients hold no exclusive lease."""
+    monkeypatch.setattr("keelfs.metaserver.lease.table.LEASE_S", 0.2)
+
+
+@pytest.fixture
 def real_children(monkeypatch: pytest.MonkeyPatch) -> None:
     """`-d` and `keelfs up` start the installed program, not a fork of the zygote."""
     monkeypatch.setenv(REAL, "1")
@@ -99,7 +105,8 @@ def _path_of(item: pytest.Item) -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     shard = config.getoption("--shard")
     if hasattr(config, "workerinput") and shard is None:  # of xdist
-        items.sort(key=lambda item: groups.rank_of(_path_of(item)))
+        places = groups.places_of(map(_path_of, items))
+        items.sort(key=lambda item: places[_path_of(item)])
     cases: Counter[str] = Counter()
     for item in items:
         if (sampled := item.get_closest_marker("sampled")) and not item.get_closest_marker("soak"):

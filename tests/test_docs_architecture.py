@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import functools
 import os
 import re
 import socket
@@ -30,14 +31,14 @@ from keelfs.objects.stores import open_store
 from tests.metaserver.stream_peer import serving
 
 ROOT = Path(__file__).resolve().parent.parent
-ARCHITECTURE = ROOT / "docs" / "ARCHITECTURE.md"
+ONE_CREATE = ROOT / "docs" / "internals" / "one-create.md"
 DOCUMENTS = sorted([ROOT / "README.md", *(ROOT / "docs").rglob("*.md")])
 _REFERENCE = re.compile(r"`((?:[\w.-]+/)*[\w-]+\.py):([A-Za-z_][\w.]*)`")
 _FILE = re.compile(r"`((?:\.?[\w.-]+/)+[\w.-]+\.(?:py|proto|c|md|txt))`")
 _STEP = re.compile(r"^(\d+)\. `([\w/]+\.py):([\w.]+)`", re.MULTILINE)
-_HEADING = "## One create(), through the code"
 
 
+@functools.cache
 def names_in(path: Path) -> set[str]:
     """Every class and function of a file, by its dotted name."""
     found: set[str] = set()
@@ -47,7 +48,7 @@ def names_in(path: Path) -> set[str]:
             if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
                 found.add(prefix + node.name)
                 walk(node, f"{prefix}{node.name}.")
-            else:
+            elif not isinstance(node, ast.expr):
                 walk(node, prefix)
 
     walk(ast.parse(path.read_text()), "")
@@ -74,8 +75,7 @@ def test_the_journey_has_no_gap() -> None:
 
 
 def steps() -> list[tuple[int, str, str]]:
-    section = ARCHITECTURE.read_text().split(_HEADING)[1].split("\n## ")[0]
-    return [(int(number), file, name) for number, file, name in _STEP.findall(section)]
+    return [(int(number), file, name) for number, file, name in _STEP.findall(ONE_CREATE.read_text())]
 
 
 class Recorder:
