@@ -20,7 +20,6 @@ from keelfs.metaserver.replica import stepwise
 from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.session import acknowledgements, budgets, stalls
 from keelfs.metaserver.session.endings import CACHES_AGAIN, UNCACHED
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol import wire
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import admin_pb2
@@ -29,6 +28,7 @@ from keelfs.raft.api import UNFINISHED
 from tests.access.granted import Site
 from tests.access.token_site import claim, live, site, survey
 from tests.kit.endless_reads import burn, make_endless
+from tests.kit.memory_store import MemoryStore
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import let_pass, until
 

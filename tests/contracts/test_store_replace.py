@@ -24,8 +24,8 @@ from keelfs.metaserver.store.errors import StoreBusy, StoreError, StoreFull
 from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
-from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.forks import Fork
+from tests.kit.memory_store import MemoryStore
 
 NEW_DIGEST = b"n" * 16
 NEW_INDEX = 900
@@ -123,10 +123,6 @@ def test_the_order_of_moves_is_enforced(old: LayeredStore) -> None:
         old.adopt(incoming)
     incoming.discard()
     incoming.discard()
-    with pytest.raises(TypeError):
-        old.adopt(MemoryStore().receive(NEW_INDEX + 2, NEW_DIGEST))
-    with pytest.raises(TypeError):
-        MemoryStore().adopt(old.receive(NEW_INDEX + 2, NEW_DIGEST))
     assert dict(old.full_scan()) == OLD
 
 
@@ -404,7 +400,7 @@ def test_a_view_is_the_state_of_its_index_while_entries_and_checkpoints_go_on(
 
 
 def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) -> None:
-    for end in (lambda: old.grow(1 << 31), lambda: bring(old, NEW), old.close):
+    for end in (lambda: old._disk.grow(1 << 31), lambda: bring(old, NEW), old.close):  # noqa: SLF001
         pairs = old.view().pairs()
         next(pairs)
         end()
@@ -412,7 +408,7 @@ def test_views_end_with_the_store_and_before_the_map_grows(old: LayeredStore) ->
             list(pairs)
 
 
-def test_no_digest_is_of_sixteen_bytes() -> None:
-    for store in (MemoryStore(),):
+def test_no_digest_is_of_sixteen_bytes(old: LayeredStore) -> None:
+    for store in (MemoryStore(), old):
         with pytest.raises(ValueError, match="16 bytes"):
-            store.receive(1, NO_DIGEST[1:])
+            store.receive(store.index_applied + 1, NO_DIGEST[1:])

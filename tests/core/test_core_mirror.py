@@ -13,8 +13,8 @@ from keelfs.core import codec, invariants, keys, numbers, reads
 from keelfs.core import entry as e
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.entry import ROOT
-from keelfs.metaserver.store.memory_store import MemoryStore
 from tests.core.mirrored_core import NUMBERS, Copy, Source, change
+from tests.kit.memory_store import MemoryStore
 
 
 @settings(max_examples=60, deadline=None)

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from keelfs.metaserver.replica.applier import Applier, Proposal
-from keelfs.metaserver.store.api import Store
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.layered import LayeredStore
+from tests.kit.memory_store import MemoryStore
 
 Writes = list[tuple[bytes, bytes | None]]
 
@@ -31,7 +31,7 @@ def write_all(txn: Any, entry: Any) -> list[Any]:
 class Node:
     """A state machine over a store, and the dict that its state must be after each entry."""
 
-    def __init__(self, store: Store, seed: int = 1) -> None:
+    def __init__(self, store: LayeredStore | MemoryStore, seed: int = 1) -> None:
         self.store = store
         self.checkpointer: Checkpointer | None = None
         if isinstance(store, LayeredStore):
@@ -94,5 +94,5 @@ async def other(tmp_path: Path) -> AsyncIterator[Node]:
     await node.end()
 
 
-def pairs_of(store: Store) -> dict[bytes, bytes]:
+def pairs_of(store: LayeredStore | MemoryStore) -> dict[bytes, bytes]:
     return dict(store.full_scan())

@@ -12,9 +12,9 @@ from stream_peer import channel, ino_of, serving
 from keelfs.core import invariants, keys, reads, volumes
 from keelfs.core.cluster import mirror
 from keelfs.metaserver.replica import log_format
-from keelfs.metaserver.store.memory_store import MemoryStore
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
+from tests.kit.memory_store import MemoryStore
 from tests.metaserver.feed_reader import feed, records
 from tests.waiting import until
 
