@@ -41,7 +41,7 @@ from keelfs.core.numbers import GROUPS_MAX
 from keelfs.protos.referral import PORTS
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
-from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing
+from keelfs.tls.certificates import CA_NAME, make_missing
 from keelfs.tls.contexts import TlsFiles
 
 VOLUME: Final = "main"
@@ -185,10 +185,7 @@ def make_cluster(directory: Path, count: int, groups: int = 1) -> LocalPlan:
 
 def prepare(made: LocalPlan) -> None:
     """Create missing certificates and settings. Raises ClientError."""
-    try:
-        make_missing(made.certs, CLIENT, [node.name for node in made.nodes], _HOSTS)
-    except CertificateError as error:
-        raise ClientError(str(error)) from error
+    make_missing(made.certs, CLIENT, [node.name for node in made.nodes], _HOSTS)
     files = made.client_tls
     given = {"listen": made.authority, "tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key}
     text = "".join(f"{key} = {json.dumps(str(value))}\n" for key, value in given.items())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -10,11 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.base.console import emit_json, emit_table, say
-from keelfs.base.errors import ClientError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from keelfs.tls.certificates import Description
 
 
@@ -38,8 +34,7 @@ def make(
     """Create a CA and the certificates of nodes and clients in one step."""
     from keelfs.tls.certificates import make_all
 
-    with _refusals():
-        made = make_all(directory, _names(nodes), _names(",".join(host)), _names(clients), days=days)
+    made = make_all(directory, _names(nodes), _names(",".join(host)), _names(clients), days=days)
     for path in made:
         _tell(path)
 
@@ -51,8 +46,7 @@ def init(
     """Create the CA of a cluster. Keep ca.key off the nodes: it can admit anyone to the cluster."""
     from keelfs.tls.certificates import make_ca
 
-    with _refusals():
-        _tell(make_ca(directory, days=days))
+    _tell(make_ca(directory, days=days))
 
 
 def node(
@@ -64,8 +58,7 @@ def node(
     """Create the certificate of a node. Copy it, its key and ca.crt to the node."""
     from keelfs.tls.certificates import make_node
 
-    with _refusals():
-        _tell(make_node(directory, name, _names(",".join(host)), days=days))
+    _tell(make_node(directory, name, _names(",".join(host)), days=days))
 
 
 def client(
@@ -76,8 +69,7 @@ def client(
     """Create a client certificate, for mounts and administration."""
     from keelfs.tls.certificates import make_client
 
-    with _refusals():
-        _tell(make_client(directory, name, days=days))
+    _tell(make_client(directory, name, days=days))
     if name != "admin":  # the first administrator
         say(f"it allows nothing until {name} has a grant: keelfs grant add {name} keel://HOST/VOLUME[/DIRECTORY]")
 
@@ -96,10 +88,9 @@ def renew(
     servers and mounts reload them."""
     from keelfs.tls.certificates import renew
 
-    with _refusals():
-        for path in paths:
-            renew(path, hosts=_names(",".join(host or ())), days=days)
-            say(f"renewed {path} and {path.with_suffix('.key').name}")
+    for path in paths:
+        renew(path, hosts=_names(",".join(host or ())), days=days)
+        say(f"renewed {path} and {path.with_suffix('.key').name}")
 
 
 def add_ca(
@@ -112,8 +103,7 @@ def add_ca(
     """Replace the CA, step 1: trust a new CA beside the old one."""
     from keelfs.tls import ca_rotation
 
-    with _refusals():
-        name = ca_rotation.add_ca(directory, days=days, is_key_lost=key_lost)
+    name = ca_rotation.add_ca(directory, days=days, is_key_lost=key_lost)
     say(f"{directory / 'ca.crt'} holds the old CA and the new one, {name}")
     say("next: copy ca.crt to every node, mirror and client; 'keelfs status' shows which nodes trust the new CA")
     say(f"then run: keelfs cluster certs reissue {directory}")
@@ -123,9 +113,8 @@ def reissue(directory: CaArgument, days: DaysOption = DAYS) -> None:
     """Replace the CA, step 2: renew all certificates with the new CA."""
     from keelfs.tls import ca_rotation
 
-    with _refusals():
-        for path in ca_rotation.reissue(directory, days=days):
-            say(f"renewed {path} and {path.with_suffix('.key').name}")
+    for path in ca_rotation.reissue(directory, days=days):
+        say(f"renewed {path} and {path.with_suffix('.key').name}")
     say("next: copy each NAME.crt and NAME.key to its node or client, and create new tokens")
     say(f"when 'keelfs status' shows that nothing uses the old CA, run: keelfs cluster certs drop-ca {directory}")
 
@@ -134,8 +123,7 @@ def drop_ca(directory: CaArgument) -> None:
     """Replace the CA, step 3: stop trusting the old CA."""
     from keelfs.tls import ca_rotation
 
-    with _refusals():
-        name = ca_rotation.drop_ca(directory)
+    name = ca_rotation.drop_ca(directory)
     say(f"removed {name} from {directory / 'ca.crt'}" if name else f"{directory / 'ca.crt'} holds no CA that was replaced")
     say("next: copy ca.crt to every node, mirror and client; the nodes then end all connections of the old CA")
 
@@ -147,8 +135,7 @@ def show(
     """Show the names and expiry dates of certificates."""
     from keelfs.tls.certificates import describe_all
 
-    with _refusals():
-        found = describe_all(path)
+    found = describe_all(path)
     now = time.time()
     if as_json:
         emit_json([_facts(one, now) for one in found])
@@ -161,16 +148,6 @@ def show(
             for c in found
         ),
     )
-
-
-@contextlib.contextmanager
-def _refusals() -> Iterator[None]:
-    from keelfs.tls.certificates import CertificateError
-
-    try:
-        yield
-    except CertificateError as error:
-        raise ClientError(str(error)) from error
 
 
 def _names(text: str) -> list[str]:
