@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.errors import ignoring
+
 SEGMENT_BYTES: Final = 64 << 10
 _DIGEST_BYTES: Final = 16
 _OF_ZEROS: Final = bytes(_DIGEST_BYTES)  # so holes in the copy are holes in the file of digests
@@ -135,12 +137,9 @@ class CopyFile:
             raise
 
     def _segment_with_data(self, offset: int) -> int | None:
-        try:
+        with ignoring(errno.ENXIO, of=OSError):
             return os.lseek(self._fd, offset, os.SEEK_DATA) // SEGMENT_BYTES * SEGMENT_BYTES
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
-            return None
+        return None
 
     def changed(self, offset: int, size: int) -> list[tuple[int, bytes]]:
         """The changed segments of a range, with their offsets. The range begins with a segment."""

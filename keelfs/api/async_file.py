@@ -22,7 +22,7 @@ from keelfs.api.paths import PathResolver
 from keelfs.api.runner import on_loop, runner
 from keelfs.base import buffers
 from keelfs.base.eager import shielded
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import size_of
 from keelfs.client.data.file_data import FILE_SIZE_MAX
 from keelfs.client.operations import FATTR_KILL_SUIDGID, FATTR_SIZE
@@ -216,12 +216,9 @@ class AsyncFile:
         size, at = (await source.stat()).st_size, 0
         with OsErrors(source.name, self.name):
             handle, other = await self._ready(writes=True), await source._ready(reads=True)
-            try:
+            with ignoring(errno.EOPNOTSUPP, errno.EXDEV):
                 if handle.files is other.files:
                     at = await handle.share(0, other, 0, size, self._client.caller())
-            except FsError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.EXDEV):
-                    raise
         while at < size and (data := await source.pread(PART_BYTES, at)):
             at = await self._write_at(Lent(data), at)
 

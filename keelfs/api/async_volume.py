@@ -24,7 +24,7 @@ from keelfs.api.paths import DOTS, PathResolver, encoded, is_directory
 from keelfs.api.runner import in_daemon_thread, on_loop, runner
 from keelfs.base import eager
 from keelfs.base.eager import shielded
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import mode_of
 from keelfs.client.files.namespace import cred_of
@@ -576,12 +576,9 @@ class AsyncVolume:
             paths = await self._paths()
             attr = await _directory(paths, path)
             used = [int(await xattrs.get(paths, attr, name)) for name in _USAGE]
-            try:
+            limits = ""
+            with ignoring(errno.ENODATA):
                 limits = (await xattrs.get(paths, attr, "keel.quota")).decode()
-            except FsError as error:
-                if error.errno != errno.ENODATA:
-                    raise
-                limits = ""
             return Quota(*used, **{name: int(value) for name, value in (one.split("=") for one in limits.split())})
 
     @on_loop

@@ -16,7 +16,7 @@ from keelfs.api.errors import AnyPath, OsErrors
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import DOTS, PathResolver, ResolvedPath, is_directory, is_gone, umask
 from keelfs.base.eager import shielded
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, mode_of
 from keelfs.client.files.namespace import RENAME_NOREPLACE
@@ -88,11 +88,8 @@ async def makedirs(paths: PathResolver, path: bytes, mode: int, *, exist_ok: boo
     while (above := posixpath.dirname(missing[-1].rstrip(b"/"))).strip(b"/") and await found(paths, above) is None:
         missing.append(above)
     for above in reversed(missing[1:]):
-        try:
+        with ignoring(errno.EEXIST):
             await mkdir(paths, above, 0o777)
-        except FsError as error:
-            if error.errno != errno.EEXIST:
-                raise
     try:
         await mkdir(paths, path, mode)
     except FsError as error:

@@ -12,7 +12,7 @@ from operator import or_
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.eager import shielded
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import mode_of
 from keelfs.core.inode import acl
@@ -80,13 +80,10 @@ def acl_name(default: bool) -> bytes:
 
 
 async def acl_text(paths: PathResolver, attr: Attr, *, default: bool) -> str:
-    try:
-        entries = acl.decode(await get(paths, attr, acl_name(default)))
-    except FsError as error:
-        if error.errno != errno.ENODATA:
-            raise
-        mode, shifts = stat.S_IMODE(mode_of(attr)), {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
-        entries = () if default else tuple(acl.AclEntry(tag, mode >> shift & 7) for tag, shift in shifts.items())
+    with ignoring(errno.ENODATA):
+        return ",".join(map(_text, acl.decode(await get(paths, attr, acl_name(default)))))
+    mode, shifts = stat.S_IMODE(mode_of(attr)), {acl.USER_OBJ: 6, acl.GROUP_OBJ: 3, acl.OTHER: 0}
+    entries = () if default else tuple(acl.AclEntry(tag, mode >> shift & 7) for tag, shift in shifts.items())
     return ",".join(map(_text, entries))
 
 

@@ -39,6 +39,20 @@ class ClientError(Exception):
         self.errno = errno
 
 
+class ignoring:
+    """Suppresses an error with one of these numbers. `of`: its class."""
+
+    def __init__(self, *numbers: int, of: type[FsError | ClientError | OSError] = FsError) -> None:
+        self._numbers = numbers
+        self._class = of
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, self._class) and error.errno in self._numbers
+
+
 def abridged(message: str, limit: int) -> str:
     """Shorten a message to `limit` characters. Cut its middle: an error lists servers there, and ends with the remedy."""
     head = limit // 3

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr, inode_flags_of, lacks_xattrs, mode_of, parse, times_of
 from keelfs.client.operations import FATTR_GID, FATTR_MODE, FATTR_MTIME, FATTR_UID
 from keelfs.client.snapshots import Snapshots
@@ -128,12 +128,9 @@ class _Tree(NamedTuple):
         return parse((await self.meta.read(pb.Request(getattr=pb.GetAttr(ino=ino)))).attr)
 
     async def lookup(self, parent: int, name: bytes) -> Attr | None:
-        try:
+        with ignoring(errno.ENOENT):
             return parse((await self.meta.read(pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=self.cred)))).attr)
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            return None
+        return None
 
     async def directory(self, names: _Names) -> int:
         """The directory at a path from the session's root, or 0."""

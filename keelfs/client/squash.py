@@ -18,7 +18,7 @@ import os
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
-from keelfs.base.errors import FsError
+from keelfs.base.errors import ignoring
 from keelfs.client.attr import Attr
 from keelfs.client.files.namespace import cred_of
 from keelfs.client.filesystem import FileSystem
@@ -91,13 +91,10 @@ class SquashedCalls(OperationsWrapper):
         """Ask the server, which checks anon's permissions: the cache holds answers for other callers."""
         tick = self._cache.attrs.tick
         request = pb.Request(lookup=pb.Lookup(parent=parent, name=name, cred=cred_of(self._anon)))
-        try:
+        with ignoring(errno.ENOENT):
             response = await self._cache.meta.read(request)
-        except FsError as error:
-            if error.errno == errno.ENOENT:
-                return None
-            raise
-        return self._cache.local(self._cache.learn(response.attr, tick))
+            return self._cache.local(self._cache.learn(response.attr, tick))
+        return None
 
     def opendir(self, ino: int, caller: Caller) -> Opened | Awaitable[Opened]:
         return self._checked_opendir(ino) if self._maps(caller) else self._files.listings.opendir(ino, caller)

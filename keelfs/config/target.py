@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
@@ -153,12 +153,9 @@ def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
 
 def _attribute(fd: int, name: bytes) -> bytes:
     """The value of an extended attribute; empty if it is missing."""
-    try:
+    with ignoring(errno.ENODATA, errno.EOPNOTSUPP, of=OSError):
         return os.getxattr(f"/proc/self/fd/{fd}", name)
-    except OSError as error:
-        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
-            raise
-        return b""
+    return b""
 
 
 def refuse_link(path: Path, found: os.stat_result) -> None:

@@ -24,7 +24,7 @@ from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.api.parallel import for_each
 from keelfs.api.paths import PathResolver, is_directory
 from keelfs.base.buffers import Buffer, joined
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.tasks import result_of
 from keelfs.client.attr import Attr, data_version_of, inode_flags_of, lacks_xattrs, mode_of, parse, size_of
 from keelfs.client.files.locks import LAST, LOCK_RECORD
@@ -327,19 +327,6 @@ def _valid(name: bytes) -> bytes:
     if not is_name(name):
         raise FsError(errno.EINVAL, "a file cannot have this name")
     return name
-
-
-class ignoring:
-    """Suppresses an FsError with one of these numbers."""
-
-    def __init__(self, *numbers: int) -> None:
-        self._numbers = numbers
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        return isinstance(error, FsError) and error.errno in self._numbers
 
 
 class Attempts:

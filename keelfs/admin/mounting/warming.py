@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
@@ -297,9 +297,6 @@ def _offsets(file: WarmupFile) -> Iterator[int]:
 
 
 def _next_data(fd: int, offset: int) -> int | None:
-    try:
+    with ignoring(errno.ENXIO, of=OSError):
         return os.lseek(fd, offset, os.SEEK_DATA)
-    except OSError as error:
-        if error.errno != errno.ENXIO:
-            raise
-        return None
+    return None

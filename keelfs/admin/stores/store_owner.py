@@ -24,7 +24,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from keelfs.admin_client import AdminClient, admin
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.config.settings import settings as site_settings
@@ -308,10 +308,7 @@ def _candidates(client: AdminClient, owner: Owner) -> list[tuple[AdminClient, ad
     one that is elsewhere, and a moving one may be in no list, so this searches in both ways."""
     groups = client.each_group()
     found = [(group, volume) for group in groups.values() for volume in group.own_volumes()]
-    try:
+    with ignoring(errno.ENOENT, of=ClientError):
         if len(groups) > 1:
             found.append((client.of_volume(owner.name), client.volume(owner.name)))
-    except ClientError as error:
-        if error.errno != errno.ENOENT:
-            raise
     return [(group, volume) for group, volume in found if VolumeSettings.parse(volume.settings_json).uuid == owner.volume]

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from keelfs.admin.volume.pack_survey import COST_MAX, PackSurvey
 from keelfs.admin.volume.repacker import Repacker
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.tasks import run_together
 from keelfs.client.attr import Attr, data_bytes_of
@@ -326,12 +326,9 @@ async def _first(meta: MetaClient, start: Start) -> Attr:
 
 
 async def _trash(meta: MetaClient) -> Attr | None:
-    try:
+    with ignoring(errno.ENOENT):
         return Attr((await meta.read(pb.Request(lookup=pb.Lookup(parent=meta.root, name=trash.NAME)))).attr)
-    except FsError as error:
-        if error.errno != errno.ENOENT:
-            raise
-        return None
+    return None
 
 
 async def _entries(meta: MetaClient, ino: int) -> AsyncIterator[tuple[bytes, Attr]]:

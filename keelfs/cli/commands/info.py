@@ -14,7 +14,7 @@ import typer
 
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
@@ -111,11 +111,8 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
     another mount that holds the directory exclusively would have to return it."""
     volume = VolumeUrl.parse(mount.source).volume
     if ".." not in Path(what).parts:  # after a symbolic link, it leads elsewhere than it seems
-        try:
+        with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
             return client.inode_info(volume, path=mount.in_volume(Path(os.path.abspath(what))), at_leader=True)
-        except ClientError as refused:
-            if refused.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EXDEV):
-                raise
     if entered(mount, located(what)) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from keelfs.base.errors import ClientError, FsError
+from keelfs.base.errors import ClientError, FsError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks, cancel_all, result_of
@@ -223,12 +223,9 @@ class AttachedVolumes:
     async def target_of(self, junction: Junction) -> str:
         """The name of the volume that is attached there now. Empty: none."""
         client = await self.client_of(junction.above)
-        try:
+        with ignoring(errno.ENODATA, errno.ENOENT):
             return (await result_of(client.files.attributes.getxattr(junction.attr.ino, TARGET, Caller(0, 0, 0)))).decode()
-        except FsError as error:
-            if error.errno not in (errno.ENODATA, errno.ENOENT):
-                raise
-            return ""
+        return ""
 
     async def _bind(self, junction: Junction) -> None:
         """Show the junction's volume there, or forget a junction that has been detached."""

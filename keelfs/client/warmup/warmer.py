@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from keelfs.base.clock import Clock
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
 from keelfs.client.blocks.block_cache import CacheDisk
@@ -132,12 +132,9 @@ class DiskWarmer(_Warmer):
                 _log.warning("cannot remove outdated pins", directory=disk.pins, error=str(error))
 
     async def _keys_of(self, chunk: FileChunk) -> set[str]:
-        try:
+        with ignoring(errno.ENOENT):
             return {one.key for one in await self._blocks.of(chunk.ino, chunk.number * CHUNK_BYTES)}
-        except FsError as error:
-            if error.errno != errno.ENOENT:
-                raise
-            return set()
+        return set()
 
     async def _check(self, blocks: list[WarmupBlock]) -> CachedBytes:
         pinned = _bytes([one for one in blocks if await self._cache.run(one.key, partial(self._is_pinned, one))])

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from grpc import StatusCode
 
 from keelfs.admin_client import AdminClient
-from keelfs.base.errors import ClientError, FsError, Refusal
+from keelfs.base.errors import ClientError, FsError, Refusal, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.session.meta_client import MetaClient
@@ -153,11 +153,8 @@ class ControllerTree:
     async def remove(self, path: str, ino: int, *, skip_trash: bool) -> None:
         """Remove a tree in one step, if the path still leads to `ino`. A grant for a directory cannot bypass the trash."""
         skip = skip_trash and not self.terms.confined
-        try:
+        with ignoring(*GONE, of=ClientError):
             await asyncio.to_thread(self._admin.remove_tree, self.volume, path.encode(), skip_trash=skip, ino=ino, as_root=True)
-        except ClientError as error:
-            if error.errno not in GONE:
-                raise
 
     async def snapshot(self, path: str, name: str) -> pb.SnapshotInfo | None:
         """The named snapshot of the directory that has this path, or had it."""

@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import Final
 
 from keelfs.api.paths import is_directory
-from keelfs.base.errors import FsError
+from keelfs.base.errors import FsError, ignoring
 from keelfs.client.attr import Attr
 from keelfs.gateway import record
 from keelfs.gateway.record import ATTRIBUTE, ObjectRecord
 from keelfs.gateway.s3.errors import S3Error
-from keelfs.gateway.tree import GONE, Condition, GatewayFile, Names, Tree, ignoring, is_name
+from keelfs.gateway.tree import GONE, Condition, GatewayFile, Names, Tree, is_name
 
 IMPLICIT: Final = b"implicit"
 EMPTY_ETAG: Final = hashlib.md5(usedforsecurity=False).hexdigest()

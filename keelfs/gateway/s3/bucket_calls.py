@@ -8,12 +8,12 @@ import re
 from typing import Final
 from urllib.parse import quote
 
+from keelfs.base.errors import ignoring
 from keelfs.client.attr import Attr
 from keelfs.gateway.s3.call import S3Call
 from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.listing import KeyPage
 from keelfs.gateway.s3.request import Reply, document, elements, nested, timestamp
-from keelfs.gateway.tree import ignoring
 
 PAGE_MAX: Final = 1000
 BUCKETS_MAX: Final = 1_000_000

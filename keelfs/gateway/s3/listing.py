@@ -9,11 +9,12 @@ from typing import Final, NamedTuple
 
 from keelfs.api.entries import NameOrder, place
 from keelfs.api.paths import is_directory
+from keelfs.base.errors import ignoring
 from keelfs.client.attr import Attr
 from keelfs.client.operations import DirItem
 from keelfs.gateway.record import record_of
 from keelfs.gateway.s3.bucket import Bucket
-from keelfs.gateway.tree import GONE, ignoring
+from keelfs.gateway.tree import GONE
 
 _END: Final = b"\xff"  # after every key: UTF-8 does not have this byte
 

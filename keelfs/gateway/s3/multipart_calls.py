@@ -10,6 +10,7 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
+from keelfs.base.errors import ignoring
 from keelfs.gateway.record import CHECKSUM, ObjectRecord, parts_of, record_of
 from keelfs.gateway.s3.body import BodyDigests
 from keelfs.gateway.s3.bucket import Bucket
@@ -19,7 +20,7 @@ from keelfs.gateway.s3.errors import S3Error
 from keelfs.gateway.s3.object_calls import XML_MAX, copy_source, kept_headers, part_number_of, receive_into
 from keelfs.gateway.s3.request import Reply, document, elements, nested, number, parsed, timestamp
 from keelfs.gateway.s3.uploads import MultipartUpload, UploadPart
-from keelfs.gateway.tree import GONE, GatewayFile, ignoring
+from keelfs.gateway.tree import GONE, GatewayFile
 
 PART_MIN: Final = 5 << 20
 _RANGE: Final = re.compile(r"bytes=([0-9]{1,19})-([0-9]{1,19})")
