@@ -51,7 +51,7 @@ def test_a_store_that_does_not_work_points_to_the_charts_values(tmp_path: Path) 
 def test_only_a_new_cluster_gets_the_newest_format_even_if_a_pod_is_starting(
     monkeypatch: pytest.MonkeyPatch, volumes: list[str], attempts: int
 ) -> None:
-    monkeypatch.setattr(setup, "formatting", Mock(exists=lambda *_: False))
+    monkeypatch.setattr(setup, "formatting", Mock(find_volume=lambda *_: None))
     monkeypatch.setattr(setup, "time", Mock(monotonic=lambda: 0))
     finalize = Mock(side_effect=[ClientError("a node is not connected", errno=errno.EBUSY), None])
     setup.first_volume(Mock(volumes=lambda: volumes, finalize=finalize, grants=lambda _: Mock(grants_json=[])), "main", {})

@@ -17,6 +17,7 @@ from keelfs.admin.backup.source import backups as backups_of
 from keelfs.admin.dump import volume_load
 from keelfs.admin.dump.volume_load import Loaded
 from keelfs.admin.stores import store_owner
+from keelfs.admin.volume.formatting import find_volume
 from keelfs.admin_client import AdminClient
 from keelfs.base.errors import ClientError
 from keelfs.base.forked import Progress
@@ -112,23 +113,14 @@ def _store_with_data(source: OpenedArchive, backup: Backup, txn: ReadTxn, volume
 
 def _live(client: AdminClient, backup: Backup) -> admin_pb2.Volume | None:
     """The volume of a backup, if it is in the client's cluster."""
-    try:
-        found = client.volume(backup.about.volume)
-    except ClientError as error:
-        if error.errno != errno.ENOENT:
-            raise
-        return None
-    return found if VolumeSettings.parse(found.settings_json).uuid == backup.about.uuid else None
+    found = find_volume(client, backup.about.volume)
+    return found if found is not None and VolumeSettings.parse(found.settings_json).uuid == backup.about.uuid else None
 
 
 def _require_free(client: AdminClient, name: str) -> None:
     """Refuse before the state is rebuilt, which may take minutes."""
-    try:
-        if not client.volume(name).loading:
-            raise ClientError(f"volume {name!r} exists; restore into a volume with another name", errno=errno.EEXIST)
-    except ClientError as error:
-        if error.errno != errno.ENOENT:
-            raise
+    if (found := find_volume(client, name)) is not None and not found.loading:
+        raise ClientError(f"volume {name!r} exists; restore into a volume with another name", errno=errno.EEXIST)
 
 
 def _with_uuid(txn: ReadTxn, uuid: str) -> Volume:

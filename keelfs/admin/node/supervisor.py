@@ -26,7 +26,7 @@ from keelfs.admin.node.local_plan import VOLUME, LocalNode, LocalPlan
 from keelfs.admin.node.node_directory import found, is_node
 from keelfs.admin.node.processes import end, interrupt, stop_child
 from keelfs.admin.stores import backup_setup
-from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume
+from keelfs.admin.volume.formatting import TRASH_DAYS, create_volume, find_volume
 from keelfs.admin_client import AdminClient, admin
 from keelfs.base.background import spawn
 from keelfs.base.console import command
@@ -141,11 +141,7 @@ class Supervisor:
 
     def _require_volume(self, client: AdminClient, store: str, settings: dict[str, str]) -> None:
         """Create the volume, or update its settings. Raises ClientError if it exists with another store than requested."""
-        try:
-            volume = client.volume(VOLUME)
-        except ClientError as error:
-            if error.exit_code != ExitCode.NO_VOLUME:
-                raise
+        if (volume := find_volume(client, VOLUME)) is None:
             objects = self.plan.directory / "objects"
             if not store:
                 make_directory(objects)

@@ -16,7 +16,7 @@ from keelfs.admin.stores import mirror_store, store_owner
 from keelfs.admin.stores.location import require_no_mount
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import say
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.config.settings import settings as site_settings
 from keelfs.objects import policies
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -70,14 +70,11 @@ def _probe(store: ObjectStore, url: str) -> None:
         raise ObjectStoreError(why, transient=False, exit_code=error.exit_code) from error
 
 
-def exists(client: AdminClient, name: str) -> bool:
-    try:
-        client.volume(name)
-    except ClientError as error:
-        if error.errno != errno.ENOENT:
-            raise
-        return False
-    return True
+def find_volume(client: AdminClient, name: str) -> admin_pb2.Volume | None:
+    """The volume of this name, if there is one. Raises ClientError."""
+    with ignoring(errno.ENOENT, of=ClientError):
+        return client.volume(name)
+    return None
 
 
 def create_volume(
@@ -85,7 +82,7 @@ def create_volume(
 ) -> admin_pb2.Volume:
     """Create the volume. Its root directory belongs to `owner` (user, group), or else to the caller. It is encrypted if this
     process was given a key. `group`: its Raft group; 0 = the least loaded one. Raises ClientError."""
-    if exists(client, name):  # first, so that without a server nothing is created in the store
+    if find_volume(client, name) is not None:  # first, so that without a server nothing is created in the store
         raise ClientError(f"volume {name!r} exists already; mount it, or choose another name", errno=errno.EEXIST)
     if (keys := site_settings().key_source()) is not None:
         settings = settings | {"encryption": Encryption.new(keys.read()[0]).describe()}

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from grpc import StatusCode
 
 from keelfs.admin.stores import mirror_store, store_owner
+from keelfs.admin.volume.formatting import find_volume
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.csi.controller import catalog, volumes
 from keelfs.csi.controller.handles import CATALOG
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from keelfs.admin_client import AdminClient
     from keelfs.csi.controller.handles import CsiHandle
     from keelfs.csi.secret import Secret
-    from keelfs.protos import admin_pb2
 
 _log = get_logger(__name__)
 
@@ -68,18 +67,9 @@ async def _in_thread(secret: Secret, work: Callable[[AdminClient], None]) -> Non
             raise CsiError(StatusCode.UNAVAILABLE, why) from error
 
 
-def _found(admin: AdminClient, name: str) -> admin_pb2.Volume | None:
-    try:
-        return admin.volume(name)
-    except ClientError as error:
-        if error.exit_code != ExitCode.NO_VOLUME:
-            raise
-        return None
-
-
 def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -> None:
     name, given = wanted.handle.volume, wanted.parameters
-    volume = _found(admin, name)
+    volume = find_volume(admin, name)
     if volume is not None and VolumeSettings.parse(volume.settings_json).store_url != given.store:
         raise CsiError(StatusCode.ALREADY_EXISTS, f"volume {name} exists with another store; use another name")
     with closing(open_store(given.store, keys=secret.store_variables)) as store:
@@ -100,7 +90,7 @@ def _format(admin: AdminClient, secret: Secret, wanted: volumes.VolumeRequest) -
 def _destroy(admin: AdminClient, secret: Secret, name: str) -> None:
     """Destroy a volume: its backups, then its objects, then its record. A listed backup must be complete, and only the record
     would tell a repeated call where the objects are."""
-    if (volume := _found(admin, name)) is None:
+    if (volume := find_volume(admin, name)) is None:
         return
     try:
         admin.destroy_volume(name, force=False, check_only=True)

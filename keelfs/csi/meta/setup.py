@@ -177,7 +177,7 @@ def _finalize(cluster: AdminClient) -> None:
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
     """Create or update the volume, and give the driver its grant. Raises ClientError."""
     with _advising():
-        if formatting.exists(cluster, name):
+        if formatting.find_volume(cluster, name) is not None:
             changed = cluster.set_volume(name, json.dumps({key: settings[key] for key in _CHANGEABLE}))
             store_owner.take_ownership_at(cluster, changed)  # an earlier run may have ended before this step
         else:
