@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.client.files.locks import Key
 from keelfs.fuseclient.takeover import kinds
@@ -250,7 +250,7 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
     """The records in a state directory. `continues`: an earlier worker has served the mount, so they must exist. If they
     cannot be used, the mount goes on with new ones, and reports the loss to programs. Raises ClientError."""
     path = directory / RECORDS_FILE
-    try:
+    with failing_as(f"cannot use the takeover records {path}"):
         if not continues:
             path.unlink(missing_ok=True)
             return _read(path)
@@ -266,8 +266,6 @@ def open_records(directory: Path, *, continues: bool) -> TakeoverRecords:
         records.top.changes.note_loss()
         records.tree.set_loss(ANY_VOLUME, is_due=True)
         draft.replace(path)
-    except OSError as error:
-        raise ClientError(f"cannot use the takeover records {path}: {error.strerror}") from error
     return records
 
 

@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Unpack
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import get_logger
 from keelfs.base.tasks import BackgroundTasks
@@ -92,13 +92,11 @@ class Worker:
         self._tasks = BackgroundTasks()
         self._leaving: asyncio.Task[None] | None = None
         self._modules = set(sys.modules)
-        try:
+        with failing_as(f"cannot use the state directory {directory}"):
             self._lock = lock_for_life(directory)
             if fd is None:
                 (directory / CONNECTION_FILE).unlink(missing_ok=True)
             self._connection = None if fd is None else FuseConnection(directory, fd)
-        except OSError as error:
-            raise ClientError(f"cannot use the state directory {directory}: {error.strerror}") from error
         self._saved = None if self._connection is None else self._connection.saved
         self.continues = self._has_served = self._saved is not None
         if self._saved is not None and self._source not in (self._saved.source, self._saved.snapshot_source):

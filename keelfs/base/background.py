@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 
 READY: Final = b"ready\n"
@@ -71,13 +71,9 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
 
     `env`: variables to set in addition to this process's environment; None unsets one.
     """
-    read_end, write_end = os.pipe()
-    try:
+    with failing_as(f"cannot write the log file {log}"):
         output = open(log, "ab") if log is not None else None  # noqa: SIM115 - inherited by the child
-    except OSError as error:
-        os.close(read_end)
-        os.close(write_end)
-        raise ClientError(f"cannot write the log file {log}: {error.strerror}") from error
+    read_end, write_end = os.pipe()
     try:
         child = subprocess.Popen(
             [sys.executable, "-P", "-m", "keelfs", *arguments, "--ready-fd", str(write_end)],
@@ -107,10 +103,8 @@ def spawn(arguments: Sequence[str], log: Path | None, env: Mapping[str, str | No
 
 def start_in_background(arguments: Sequence[str], log: Path, env: Mapping[str, str | None] | None = None) -> int:
     """Start the same command without its background flag; returns the process ID."""
-    try:
+    with failing_as(f"cannot create {log.parent}"):
         log.parent.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ClientError(f"cannot create {log.parent}: {error.strerror}") from error
     kept = [argument for argument in arguments if argument not in _FLAGS]
     child = spawn(kept, log, env)
     child.returncode = 0  # it lives on by itself; keeps Popen's destructor from warning

@@ -4,6 +4,8 @@ handled."""
 from __future__ import annotations
 
 import errno as _errno
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from keelfs.base.exit_codes import ExitCode
 
@@ -51,6 +53,15 @@ class ignoring:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
         return isinstance(error, self._class) and error.errno in self._numbers
+
+
+@contextmanager
+def failing_as(what: str, error_class: Callable[[str], ClientError] = ClientError) -> Iterator[None]:
+    """Turn an OSError into an error that says `what` failed, and why: "cannot read FILE: Permission denied"."""
+    try:
+        yield
+    except OSError as error:
+        raise error_class(f"{what}: {error.strerror}") from error
 
 
 def abridged(message: str, limit: int) -> str:

@@ -33,7 +33,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keelfs.base.directory_syncs import make_directory, sync_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.names import NAME
 
 CA_NAME: Final = "ca"
@@ -91,7 +91,8 @@ def principals(uris: Iterable[str]) -> tuple[Principal, ...]:
 
 def make_ca(directory: Path, *, days: int = CA_DAYS, clock: Callable[[], float] = time.time) -> Path:
     """Create a CA: `ca.crt` and `ca.key` in `directory`, which is created when missing. Raises CertificateError."""
-    _make_directory(directory)
+    with failing_as(str(directory), CertificateError):
+        make_directory(directory)
     _require_absent(directory, CA_NAME)
     key = ec.generate_private_key(ec.SECP256R1())
     return _write(directory, CA_NAME, key, self_signed(key, days, clock))
@@ -336,10 +337,8 @@ def _description(path: Path, certificate: x509.Certificate) -> Description:
 
 def describe_all(place: Path) -> list[Description]:
     """Describe every certificate in a file, or in the *.crt files of a directory. Raises CertificateError."""
-    try:
+    with failing_as(f"{place}", CertificateError):
         paths = sorted(path for path in place.iterdir() if path.suffix == ".crt") if place.is_dir() else [place]
-    except OSError as error:
-        raise CertificateError(f"{place}: {error.strerror}") from error
     return [_description(path, one) for path in paths for one in load_certificates(path)]
 
 
@@ -380,11 +379,8 @@ def issued_by(certificate: x509.Certificate, issuers: Iterable[x509.Certificate]
 
 def read_file(path: Path) -> bytes:
     """A file's bytes, at most 256 KiB. Raises CertificateError that names the path."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise CertificateError(f"{path}: {error.strerror}") from error
+    with failing_as(f"{path}", CertificateError), path.open("rb") as file:
+        data = file.read(FILE_BYTES_MAX + 1)
     if len(data) > FILE_BYTES_MAX:
         raise CertificateError(f"{path}: larger than {FILE_BYTES_MAX} bytes, so it is not a certificate or key")
     return data
@@ -426,13 +422,6 @@ def load_key(key_path: Path) -> ec.EllipticCurvePrivateKey:
 
 
 # -- files ------------------------------------------------------------------------------------------------------------------
-
-
-def _make_directory(directory: Path) -> None:
-    try:
-        make_directory(directory)
-    except OSError as error:
-        raise CertificateError(f"{directory}: {error.strerror}") from error
 
 
 def _instead(name: str) -> str:

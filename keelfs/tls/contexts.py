@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
+from keelfs.base.errors import failing_as
 from keelfs.base.log import get_logger
 from keelfs.tls import verified
 from keelfs.tls.certificates import (
@@ -272,10 +273,8 @@ def _check_files(files: TlsFiles, clock: Callable[[], float]) -> None:
             _check_validity(files.ca, issuer, now)
     if not issued_by(own[0], (*valid, *own[1:])):
         raise CertificateError(f"{files.cert}: not signed by {files.ca}; they belong to different clusters")
-    try:
+    with failing_as(f"{files.key}", CertificateError):
         mode = os.stat(files.key).st_mode
-    except OSError as error:
-        raise CertificateError(f"{files.key}: {error.strerror}") from error
     if mode & stat.S_IRWXO:
         raise CertificateError(f"{files.key}: other users can read or change this key; protect it with chmod 600")
     if mode & stat.S_IWGRP:

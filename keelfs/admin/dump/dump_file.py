@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 from google.protobuf.message import DecodeError
 
 from keelfs.base.directory_syncs import sync_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header
@@ -65,10 +65,8 @@ def opened(name: str) -> Iterator[BinaryIO]:
     if name == STDIO:
         yield sys.stdin.buffer
         return
-    try:
+    with failing_as(f"cannot read {name}"):
         file = open(name, "rb")  # noqa: SIM115  # closed below; what fails inside is not about opening it
-    except OSError as error:
-        raise ClientError(f"cannot read {name}: {error.strerror}") from error
     with file:
         yield file
 

@@ -32,7 +32,7 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
@@ -253,8 +253,6 @@ def group_servers(data: Path) -> dict[Path, int]:
 
 
 def _write(directory: Path, name: str, text: str) -> None:
-    try:
+    with failing_as(f"cannot write {directory / name}"):
         make_directory(directory, strict=True)
         replace(RealDisk(), os.fspath(directory), name, text.encode())
-    except OSError as error:
-        raise ClientError(f"cannot write {directory / name}: {error.strerror}") from error

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Final
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.volume_url import Address, parse_address
 from keelfs.raft import membership
@@ -134,11 +134,9 @@ def write(directory: Path, made: NodeSettings) -> None:
     """Write the settings durably. Raises ClientError."""
     text = json.dumps({"format": FORMAT, **asdict(made)}, indent=1)
     disk = RealDisk()
-    try:
+    with failing_as(f"cannot write {directory / FILE_NAME}"):
         disk.make_directory(os.fspath(directory))
         replace(disk, os.fspath(directory), FILE_NAME, text.encode() + b"\n")
-    except OSError as error:
-        raise ClientError(f"cannot write {directory / FILE_NAME}: {error.strerror}") from error
 
 
 def read(directory: Path) -> NodeSettings | None:

@@ -19,7 +19,7 @@ from typing import Annotated, Final, NamedTuple
 import typer
 
 from keelfs.base.console import emit_json, emit_table
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.quantity import parse_size
 from keelfs.base.terminal import progress
 
@@ -48,10 +48,8 @@ class Measurement(NamedTuple):
 
 def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
     """Run everything in a folder of its own, which is removed afterwards. Raises ClientError."""
-    try:
+    with failing_as(f"cannot write in {plan.directory}"):
         folder = Path(tempfile.mkdtemp(prefix="keelfs-bench-", dir=plan.directory))
-    except OSError as error:
-        raise ClientError(f"cannot write in {plan.directory}: {error.strerror}") from error
     try:
         rows = []
         for step in (_write_big, _read_big):

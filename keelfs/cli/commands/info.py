@@ -14,7 +14,7 @@ import typer
 
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
-from keelfs.base.errors import ClientError, ignoring
+from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
@@ -116,10 +116,8 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
     if entered(mount, located(what)) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
-    try:
+    with failing_as(f"{what}"):
         ino = os.lstat(what).st_ino
-    except OSError as error:
-        raise ClientError(f"{what}: {error.strerror}") from error
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 

@@ -16,7 +16,7 @@ import typer
 from keelfs import __version__
 from keelfs.base.background import ReadyPipe, start_in_background
 from keelfs.base.console import say
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration, parse_size
 from keelfs.cli.command import Group
@@ -287,14 +287,12 @@ def install_mount_helper(
     link = directory / _HELPER
     if not program.exists():
         raise ClientError(f"{program} is missing: install KeelFS again, with pip")
-    try:
+    with failing_as(f"cannot create {link}"):
         if link.exists() and not link.is_symlink():
             raise ClientError(f"{link} exists and is not a symbolic link; remove it first")
         draft = directory / f".{_HELPER}.{os.getpid()}"
         draft.symlink_to(program)
         draft.replace(link)
-    except OSError as error:
-        raise ClientError(f"cannot create {link}: {error.strerror}") from error
     say(f"{link} points to {program}; 'mount -t keelfs' and /etc/fstab work now")
 
 

@@ -15,7 +15,7 @@ import typer
 from keelfs.admin_client import admin, asked
 from keelfs.base.console import emit_fields, emit_json, say, second_text
 from keelfs.base.directory_syncs import sync_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
@@ -185,7 +185,7 @@ def _replace(path: Path, text: str) -> None:
     """Replace a token file atomically, so that a mount reads the old token or the new one. Only the owner can read it."""
     if path.is_symlink() or (path.exists() and not path.is_file()):
         raise ClientError(f"{path} is not a regular file; leave out --out, and redirect stdout", exit_code=ExitCode.USAGE)
-    try:
+    with failing_as(f"cannot write the token to {path}"):
         with tempfile.TemporaryDirectory(dir=path.parent) as folder:
             draft = Path(folder, "token")
             draft.touch(0o600)
@@ -194,5 +194,3 @@ def _replace(path: Path, text: str) -> None:
                 os.fsync(file.fileno())
             draft.replace(path)
         sync_directory(path.parent)
-    except OSError as error:
-        raise ClientError(f"cannot write the token to {path}: {error.strerror}") from error
