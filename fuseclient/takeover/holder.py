@@ -28,6 +28,7 @@ from typing import Final, Protocol
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import try_lock
 from keelfs.base.log import get_logger
 from keelfs.base.mount_table import mounted_at
 from keelfs.base.retry import RetryPolicy
@@ -39,7 +40,6 @@ from keelfs.fuseclient.takeover.descriptors import CONTROL_SOCKET, UPGRADE
 from keelfs.fuseclient.takeover.records import RECORDS_FILE
 from keelfs.fuseclient.takeover.status import HolderState, HolderStatus, read_status, write_status
 from keelfs.fuseclient.takeover.worker import LEAVE_SIGNAL, Worker
-from keelfs.fuseclient.takeover.worker_lock import try_lock
 
 #: Names the holder in its status. Pods on a node's network share one host name.
 NAME_VARIABLE: Final = "KEELFS_HOLDER"

@@ -16,6 +16,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.local_files import try_lock
+
 _FILE: Final = "worker.lock"
 _BYTES: Final = 128  # more than a mutex or its attributes have on any platform
 _SHARED: Final = 1  # PTHREAD_PROCESS_SHARED
@@ -43,12 +45,3 @@ def lock_for_life(directory: Path) -> object:
         if not result:
             return mutex
         time.sleep(_LOOK_AGAIN_S)
-
-
-def try_lock(fd: int) -> bool:
-    """Take an exclusive file lock, unless another process has a lock."""
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -8,7 +8,6 @@ The results decide what gc deletes, so only the user may have access to them.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
@@ -24,6 +23,7 @@ from keelfs import __version__
 from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import try_lock
 
 FOLDER: Final = "keelfs-progress"
 _TASK: Final = "task"
@@ -130,10 +130,8 @@ def saved_steps(parent: Path | None, task: object, say: Callable[[str], None]) -
 def _lock(directory: Path, fd: int) -> None:
     if (found := os.fstat(fd)).st_uid != os.geteuid() or found.st_mode & 0o077:
         raise ClientError(f"other users have access to {directory}; delete it, or give --resume another directory")
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise ClientError(f"another command or one of its processes uses {directory}; wait until it has ended") from None
+    if not try_lock(fd):
+        raise ClientError(f"another command or one of its processes uses {directory}; wait until it has ended")
 
 
 @contextmanager

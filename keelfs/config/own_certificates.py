@@ -13,7 +13,6 @@ serializes servers that start at the same time.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import re
@@ -24,10 +23,11 @@ from typing import TYPE_CHECKING, Final
 from keelfs.base.chance import CHANCE
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
+from keelfs.base.local_files import locked_directory
 from keelfs.client.session.tls import ClientTlsFiles
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
     from keelfs.tls.contexts import TlsFiles
 
@@ -134,16 +134,10 @@ def _home() -> Path:
     return Path.home() / ".config/keelfs"
 
 
-@contextlib.contextmanager
-def _locked() -> Iterator[None]:
+def _locked() -> contextlib.AbstractContextManager[int]:
     """Keep other processes of this user from changing certificates and notes. Raises OSError."""
     make_directory(_home())
-    directory = os.open(_home(), os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        fcntl.flock(directory, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(directory)
+    return locked_directory(_home())
 
 
 def _read(path: Path) -> Note | None:

@@ -14,7 +14,6 @@ a mirror, stay. All functions raise CertificateError.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -24,6 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
+from keelfs.base.local_files import locked_directory
 from keelfs.tls import certificates
 from keelfs.tls.certificates import CA_NAME, CertificateError, common_name, load_ca, load_certificates, write_file
 
@@ -116,11 +116,7 @@ def _write(path: Path, content: Iterable[Certificate]) -> None:
 def _locked(directory: Path) -> Iterator[int]:
     """Run one step at a time. Yields the open directory."""
     try:
-        opened = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            fcntl.flock(opened, fcntl.LOCK_EX)
+        with locked_directory(directory) as opened:
             yield opened
-        finally:
-            os.close(opened)
     except OSError as error:
         raise CertificateError(f"{error.filename or directory}: {error.strerror}") from error

@@ -34,6 +34,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from keelfs.base.directory_syncs import make_directory, sync_directory
 from keelfs.base.errors import ClientError, failing_as
+from keelfs.base.local_files import drafting
 from keelfs.base.names import NAME
 
 CA_NAME: Final = "ca"
@@ -456,19 +457,10 @@ def _write(directory: Path, name: str, key: ec.EllipticCurvePrivateKey, certific
 
 def write_file(path: Path, data: bytes, mode: int, *, replace: bool = False) -> None:
     """Write a file, atomically and durably. Raises CertificateError."""
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     try:
-        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
-            with os.fdopen(fd, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fchmod(file.fileno(), mode)
-                os.fsync(file.fileno())
-            (os.replace if replace else os.link)(draft, path)  # link fails when the name is taken
-        finally:
-            draft.unlink(missing_ok=True)
-        sync_directory(path.parent)
+        with drafting(path, replace=replace) as file:
+            file.write(data)
+            os.fchmod(file.fileno(), mode)
     except FileExistsError as error:
         raise CertificateError(f"{path} exists, and is not overwritten; {_instead(path.stem)}") from error
     except OSError as error:

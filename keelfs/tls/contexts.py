@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
 from keelfs.base.errors import failing_as
+from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
 from keelfs.tls import verified
 from keelfs.tls.certificates import (
@@ -214,21 +215,13 @@ class Contexts:
         )
 
     def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:
-        return tuple(_identity(path) for path in (self._files.ca, self._files.cert, self._files.key))
+        return tuple(fingerprint(path) for path in (self._files.ca, self._files.cert, self._files.key))
 
 
 @functools.lru_cache(maxsize=16)
 def contexts_of(files: TlsFiles) -> Contexts:
     """The one object of this process for these files. Raises CertificateError."""
     return Contexts(files)
-
-
-def _identity(path: str) -> tuple[int, int, int] | None:
-    try:
-        found = os.stat(path)
-    except OSError:
-        return None
-    return found.st_ino, found.st_size, found.st_ctime_ns  # which moves with the contents and with the mode
 
 
 def _prepare(context: ssl.SSLContext, files: TlsFiles, clock: Callable[[], float]) -> ssl.SSLContext:

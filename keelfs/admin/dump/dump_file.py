@@ -8,14 +8,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import sys
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 
 from google.protobuf.message import DecodeError
 
-from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError, failing_as
+from keelfs.base.local_files import drafting
 from keelfs.protos import dump_frames
 from keelfs.protos.dump_frames import DumpDamaged
 from keelfs.protos.dump_pb2 import End, Header
@@ -39,24 +38,14 @@ def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Call
     """Write and verify a dump, then rename it to `target`. `advance` gets the bytes received. Raises ClientError."""
     if os.path.lexists(target) and not replace:
         raise ClientError(f"{target} exists; give --force to replace it, or another name")
-    draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
-    try:
-        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        with os.fdopen(fd, "wb") as file:
-            for piece in pieces:
-                file.write(piece)
-                advance(len(piece), 0)
-            file.flush()
-            os.fsync(file.fileno())
-        with open(draft, "rb") as file:
-            for _ in checked(file, str(draft)):
+    with failing_as(f"cannot write {target}"), drafting(target) as file:
+        for piece in pieces:
+            file.write(piece)
+            advance(len(piece), 0)
+        file.flush()
+        with open(file.name, "rb") as written:
+            for _ in checked(written, file.name):
                 pass
-        os.replace(draft, target)
-        sync_directory(target.parent)
-    except OSError as error:
-        raise ClientError(f"cannot write {target}: {error.strerror}") from error
-    finally:
-        draft.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager

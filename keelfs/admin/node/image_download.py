@@ -6,16 +6,15 @@ A file with the final name is complete, durable and intact. Only its owner can r
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
 from keelfs.admin.node.node_directory import open_image
-from keelfs.base.directory_syncs import sync_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.forked import Progress, silent
+from keelfs.base.local_files import drafting
 from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import FILE_MAX, ImageDamaged
 
@@ -37,35 +36,21 @@ def download(
     """Write the pieces to `target`. `progress` counts bytes. Raises ClientError."""
     if os.path.lexists(target) and not replace:
         raise ClientError(f"{target} exists; give --force to replace it, or another name")
-    draft = target.with_name(f".{target.name}.{secrets.token_hex(4)}.part")
-    try:
-        fd = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        raise ClientError(f"cannot write {draft}: {error.strerror}") from error
-    try:
-        with os.fdopen(fd, "wb") as file:
-            got = size = 0
-            for has_data, group in groupby(pieces, lambda piece: bool(piece.data)):
-                with progress("downloading the metadata" if has_data else "the node saves the metadata") as advance:
-                    for piece in group:
-                        got, size = got + len(piece.data), piece.size
-                        if not got <= size <= FILE_MAX:
-                            raise ClientError(f"the node sent {got} bytes of a state image of {size} bytes; try another node")
-                        file.write(piece.data)
-                        advance(len(piece.data) or piece.saved, size)
-            file.flush()
-            os.fsync(file.fileno())
+    with failing_as(f"cannot write {target}"), drafting(target) as file:
+        got = size = 0
+        for has_data, group in groupby(pieces, lambda piece: bool(piece.data)):
+            with progress("downloading the metadata" if has_data else "the node saves the metadata") as advance:
+                for piece in group:
+                    got, size = got + len(piece.data), piece.size
+                    if not got <= size <= FILE_MAX:
+                        raise ClientError(f"the node sent {got} bytes of a state image of {size} bytes; try another node")
+                    file.write(piece.data)
+                    advance(len(piece.data) or piece.saved, size)
         if got != size or not size:
             raise ClientError(f"the state image ended after {got} of {size} bytes; try again")
+        file.flush()
         with progress("checking the download") as advance:
-            saved = inspect(draft, lambda count: advance(count, size))
-        os.replace(draft, target)
-        sync_directory(target.parent)
-        return saved
-    except OSError as error:
-        raise ClientError(f"cannot write {target}: {error.strerror}") from error
-    finally:
-        draft.unlink(missing_ok=True)
+            return inspect(Path(file.name), lambda count: advance(count, size))
 
 
 def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> DownloadedImage:

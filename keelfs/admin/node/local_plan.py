@@ -34,6 +34,7 @@ from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import try_lock
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
@@ -205,7 +206,7 @@ def locked(directory: Path) -> Iterator[None]:
         raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
     try:
         until_s = time.monotonic() + ENDING_S
-        while not _try_lock(fd):
+        while not try_lock(fd):
             if time.monotonic() > until_s:
                 raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
             time.sleep(0.05)
@@ -214,14 +215,6 @@ def locked(directory: Path) -> Iterator[None]:
         yield
     finally:
         os.close(fd)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def holder(path: Path) -> int | None:

@@ -12,9 +12,10 @@ from pathlib import Path
 from keelfs.admin.stores import store_owner
 from keelfs.admin_client import AdminClient
 from keelfs.base.console import command
-from keelfs.base.directory_syncs import make_directory, sync_directory
+from keelfs.base.directory_syncs import make_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import create_private
 from keelfs.config import own_certificates
 from keelfs.config.settings import settings
 from keelfs.objects.cipher import new_key
@@ -54,11 +55,7 @@ def save_key(key: bytes, file: Path | None) -> Path:
             read_key(key_id(key), path)
             return path
         make_directory(path.absolute().parent)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="ascii") as opened:
-            opened.write(key_text(key))
-            opened.flush()
-            os.fsync(opened.fileno())
-        sync_directory(path.absolute().parent)
+        create_private(path, key_text(key).encode())
     except OSError as error:
         raise ClientError(
             f"cannot write the recovery key to {path}: {error.strerror}; name a file with --recovery-key"

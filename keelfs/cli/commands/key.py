@@ -12,9 +12,9 @@ import typer
 from keelfs.admin_client import asked
 from keelfs.base.background import start_in_background
 from keelfs.base.console import command, say
-from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import create_private, drafting
 from keelfs.cli.commands.shared_options import AdminOption
 from keelfs.cli.commands.volume import UrlArgument
 from keelfs.client.volume_url import VolumeUrl
@@ -36,26 +36,17 @@ def create(
     try:
         if add:
             KeySource(os.fspath(path)).read()
-            draft, old = path.with_name(f".{path.name}.{os.getpid()}"), path.stat()
-            _write(draft, line + path.read_bytes())
-            os.chown(draft, old.st_uid, old.st_gid)
-            draft.chmod(old.st_mode)
-            draft.replace(path)
+            with drafting(path) as draft:
+                draft.write(line + path.read_bytes())
+                os.fchown(draft.fileno(), (old := path.stat()).st_uid, old.st_gid)
+                os.fchmod(draft.fileno(), old.st_mode)
         else:
-            _write(path, line)
-        sync_directory(path.parent)
+            create_private(path, line)
     except FileExistsError as error:
         raise ClientError(f"{file} exists; choose another name, or add a key with --add", exit_code=ExitCode.USAGE) from error
     except OSError as error:
         raise ClientError(f"cannot write {file}: {error.strerror}") from error
     say(f"{file} has the new key {key_id(key)}. Keep a copy in a safe place: without the key, the data cannot be recovered")
-
-
-def _write(path: Path, text: bytes) -> None:
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
 
 
 def enable(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,9 +13,9 @@ import typer
 
 from keelfs.admin_client import admin, asked
 from keelfs.base.console import emit_fields, emit_json, say, second_text
-from keelfs.base.directory_syncs import sync_directory
 from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import drafting
 from keelfs.base.quantity import parse_duration
 from keelfs.cli.command import Group
 from keelfs.cli.commands import junction
@@ -185,12 +184,5 @@ def _replace(path: Path, text: str) -> None:
     """Replace a token file atomically, so that a mount reads the old token or the new one. Only the owner can read it."""
     if path.is_symlink() or (path.exists() and not path.is_file()):
         raise ClientError(f"{path} is not a regular file; leave out --out, and redirect stdout", exit_code=ExitCode.USAGE)
-    with failing_as(f"cannot write the token to {path}"):
-        with tempfile.TemporaryDirectory(dir=path.parent) as folder:
-            draft = Path(folder, "token")
-            draft.touch(0o600)
-            with draft.open("w") as file:
-                print(text, file=file, flush=True)
-                os.fsync(file.fileno())
-            draft.replace(path)
-        sync_directory(path.parent)
+    with failing_as(f"cannot write the token to {path}"), drafting(path) as file:
+        file.write(f"{text}\n".encode())

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from keelfs.base.directory_syncs import make_directory, sync_directory
+from keelfs.base.directory_syncs import make_directory
+from keelfs.base.local_files import drafting
 from keelfs.base.log import get_logger
 from keelfs.client.session.redial import LEARNED_MAX
 
@@ -77,14 +77,9 @@ class NodeNote:
     def _write(self, now: Whereabouts) -> None:
         if now == self.read():
             return
-        draft = self.path.with_suffix(".new")
         try:
             make_directory(self.path.parent)
-            with draft.open("w") as file:
-                file.write(json.dumps({"url": str(self.url), **now._asdict()}, indent=1) + "\n")
-                file.flush()
-                os.fsync(file.fileno())
-            draft.replace(self.path)
-            sync_directory(self.path.parent)
+            with drafting(self.path) as file:
+                file.write(json.dumps({"url": str(self.url), **now._asdict()}, indent=1).encode() + b"\n")
         except OSError as error:
             _log.info("the cluster's nodes cannot be noted, so the next start needs one of those in the URL", why=str(error))

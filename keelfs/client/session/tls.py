@@ -18,6 +18,7 @@ from typing import Final
 
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
 from keelfs.client.session.node_note import NodeNote
 from keelfs.client.session.token_source import TokenSource
@@ -109,7 +110,7 @@ class TlsContext:
             log.info("the certificates were reloaded for new connections", authority=str(self.files.ca))
 
     def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:
-        return tuple(_identity(path) for path in (self.files.ca, self.files.cert, self.files.key) if path is not None)
+        return tuple(fingerprint(path) for path in (self.files.ca, self.files.cert, self.files.key) if path is not None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,14 +154,6 @@ def _context(files: ClientTlsFiles) -> ssl.SSLContext:
             why = f"{files.cert} (--tls-cert) and {files.key} (--tls-key) cannot be used together: {_reason(error)}"
             raise ClientError(why, exit_code=ExitCode.USAGE) from None
     return context
-
-
-def _identity(path: Path) -> tuple[int, int, int] | None:
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    return found.st_ino, found.st_size, found.st_ctime_ns
 
 
 def _read(path: Path) -> bytes:
