@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import zip_longest
 from typing import Final
 
@@ -12,6 +13,7 @@ from rich.console import Console
 from rich.progress import (
     BarColumn,
     DownloadColumn,
+    MofNCompleteColumn,
     Progress,
     ProgressColumn,
     TextColumn,
@@ -73,34 +75,34 @@ def _padded(column: Sequence[object]) -> list[str]:
     return [cell + " " * (width - cell_len(cell)) for cell in cells]
 
 
-def progress(description: str, so_far: ProgressColumn | None = None) -> Progress:
-    """A bar on stderr, invisible unless that is a terminal. `description` names the first task to add."""
+@contextlib.contextmanager
+def progress(
+    description: str, total: int | None = 0, so_far: ProgressColumn | None = None, *more: ProgressColumn
+) -> Iterator[Callable[..., None]]:
+    """Show a bar on stderr, if that is a terminal. `total` is None if it is unknown. Yields a function for any thread, which
+    takes `completed` or `advance`, and `total`."""
     label = TextColumn(plain(description).replace("{", "{{").replace("}", "}}"), markup=False)
-    columns = (label, BarColumn(), so_far or TextColumn("{task.completed:.0f}/{task.total:.0f}"), TimeRemainingColumn())
-    return Progress(*columns, console=err, transient=True, disable=not err.is_terminal)
+    columns = (label, BarColumn(), so_far or MofNCompleteColumn(), TimeRemainingColumn(), *more)
+    with Progress(*columns, console=err, transient=True, disable=not err.is_terminal) as bar:
+        yield partial(bar.update, bar.add_task(description, total=total))
 
 
 @contextlib.contextmanager
 def byte_progress(description: str, total: int = 0) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar for bytes. Yields a function that takes how many more there are, and the expected total."""
-    with progress(description, DownloadColumn(binary_units=True)) as bar:
-        task = bar.add_task(description, total=total)
-        yield lambda count, size: bar.update(task, advance=count, total=size)
+    with progress(description, total, DownloadColumn(binary_units=True)) as update:
+        yield lambda count, size: update(advance=count, total=size)
 
 
 @contextlib.contextmanager
 def count_progress(description: str) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar for a count. Yields a function that takes how many more there are, and the expected total."""
-    with progress(description) as bar:
-        task = bar.add_task(description, total=0)
-        yield lambda count, total: bar.update(task, advance=count, total=total)
+    with progress(description) as update:
+        yield lambda count, total: update(advance=count, total=total)
 
 
 @contextlib.contextmanager
 def rate_progress(description: str, total: int | None) -> Iterator[Callable[[int], None]]:
     """Show a progress bar with bytes and their rate. `total` is None if it is unknown. Any thread may call the function."""
-    bar = progress(description, DownloadColumn(binary_units=True))
-    bar.columns = (*bar.columns, TransferSpeedColumn())
-    with bar:
-        task = bar.add_task(description, total=total)
-        yield lambda count: bar.advance(task, count)
+    with progress(description, total, DownloadColumn(binary_units=True), TransferSpeedColumn()) as update:
+        yield lambda count: update(advance=count)

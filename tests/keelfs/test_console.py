@@ -59,12 +59,10 @@ def test_a_command_can_be_pasted() -> None:
     assert console.command("umount", Path("/mnt/my files")) == "keelfs umount '/mnt/my files'"
 
 
-def test_progress_takes_any_name() -> None:
-    shown = Console(file=io.StringIO(), width=1000)
-    with terminal.progress(HOSTILE) as bar:
-        bar.add_task("", total=1)
-        shown.print(bar.get_renderable())
-    assert SAFE in shown.file.getvalue()  # type: ignore[attr-defined]
+def test_progress_takes_any_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(terminal, "err", Console(file=(shown := io.StringIO()), force_terminal=True, width=1000))
+    with terminal.progress(HOSTILE, 1):
+        assert SAFE in shown.getvalue()
 
 
 def test_json_keeps_every_byte(capsys: pytest.CaptureFixture[str]) -> None:
@@ -127,3 +125,10 @@ def test_words_that_find_no_room_stop_nothing(monkeypatch: pytest.MonkeyPatch, c
     monkeypatch.undo()
     console.say("there is room again")
     assert capsys.readouterr().err == "there is room again\n"
+
+
+def test_a_terminal_shows_the_progress_of_an_unknown_total(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(terminal, "err", Console(file=(shown := io.StringIO()), force_terminal=True, width=100))
+    with terminal.progress("comparing keys", None) as update:  # as in `keelfs cluster verify`
+        update(completed=7)
+    assert "7/?" in shown.getvalue()

@@ -158,9 +158,8 @@ def bench(
 ) -> None:
     """Measure how fast a directory is. It may be on any file system."""
     plan = BenchPlan(directory, parse_size(big), files, threads, parse_size(small))
-    with progress("benchmark") as bar:
-        task = bar.add_task("", total=plan.steps)
-        rows = measure(plan, lambda: bar.advance(task))
+    with progress("benchmark", plan.steps) as update:
+        rows = measure(plan, lambda: update(advance=1))
     if as_json:
         emit_json([row._asdict() for row in rows])
     else:

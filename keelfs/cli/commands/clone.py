@@ -34,15 +34,9 @@ def clone(
     started = time.monotonic()
 
     async def run() -> cloning.Cloned:
-        with progress(f"cloning {source}") as bar:
-            task = None
-
-            def show(done: int, total: int) -> None:
-                nonlocal task
-                task = bar.add_task("", total=total) if task is None else task
-                bar.update(task, completed=done, total=total)
-
-            made = await cloning.clone(origin, place, settings_for(source).access(origin.url.addresses), show)
+        access = settings_for(source).access(origin.url.addresses)
+        with progress(f"cloning {source}", None) as update:
+            made = await cloning.clone(origin, place, access, lambda done, total: update(completed=done, total=total))
         await cloning.wait_until_seen(place, made.ino)
         return made
 

@@ -100,10 +100,9 @@ def gc(
 
 def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
     """Pass the pieces on, and show the progress in inode numbers, which may have gaps."""
-    with progress("reading the metadata") as bar:
-        task = bar.add_task("", total=0)
+    with progress("reading the metadata") as update:
         for piece in pieces:
-            bar.update(task, completed=piece.ino, total=piece.next_ino)
+            update(completed=piece.ino, total=piece.next_ino)
             yield piece
 
 
@@ -111,10 +110,9 @@ def _remove(store: ObjectStore, volume: str, found: GarbageReport, metadata: Cal
     from keelfs.objects import garbage
 
     removed = garbage.ObjectCount()
-    with progress("removing") as bar:
-        task = bar.add_task("", total=len(found.leaked))
+    with progress("removing", len(found.leaked)) as update:
         for removed in garbage.remove(store, volume, found.leaked, metadata):
-            bar.update(task, completed=removed.objects)
+            update(completed=removed.objects)
     return removed
 
 

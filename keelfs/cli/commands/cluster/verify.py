@@ -75,14 +75,13 @@ def verify(
 def _compare(client: AdminClient, server: str, timeout_s: float, start: bytes, option: str) -> Comparison:
     """Compare the nodes' states with a progress bar. `option` names the client's Raft group."""
     reached = start
-    with progress("comparing keys") as bar:
-        task = bar.add_task("comparing keys", total=None)
+    with progress("comparing keys", None) as update:
 
         def advance(so_far: Comparison, state_keys: int) -> None:
             nonlocal reached
             if so_far.complete and so_far.equal:
                 reached = so_far.end
-            bar.update(task, completed=max(node.keys for node in so_far.nodes), total=state_keys or None)
+            update(completed=max(node.keys for node in so_far.nodes), total=state_keys or None)
 
         try:
             return compare(client, timeout_s, lambda at: admin(at, timeout_s + _GRACE_S, target=server), start, advance)
