@@ -18,11 +18,12 @@ from keelfs.admin.node import cluster_view, node_directory, node_settings, state
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin.volume.cloning import Cloned
 from keelfs.admin.volume.compaction import CompactionReport
+from keelfs.base.console import fields_of
 from keelfs.base.exit_codes import ExitCode, ServerExitCode
 from keelfs.changes import Change
 from keelfs.cli.command_table import COMMANDS as TABLE
 from keelfs.cli.command_table import CommandEntry
-from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume, watch
+from keelfs.cli.commands import backup, certs, clone, compact, gc, info, mirror, quota, status, summary, volume
 from keelfs.cli.commands.bench import Measurement
 from keelfs.cli.commands.cluster import verify
 from keelfs.cli.commands.observe import requests
@@ -232,7 +233,7 @@ def test_the_json_of_the_benchmark() -> None:
 
 
 def test_the_json_of_the_changelog() -> None:
-    assert sorted(documented("### keelfs watch --range --json")) == sorted(watch.describe(changelog_pb2.StatReply()))
+    assert sorted(documented("### keelfs watch --range --json")) == sorted(fields_of(changelog_pb2.StatReply()))
     text = (Path(__file__).resolve().parent.parent / "docs" / "reference/changelog.md").read_text()
     rows = tables(text.split("\n## One change\n", 1)[1])[0]
     assert [key for row in rows for key in codes(row[0])] == list(Change.of(changelog_pb2.Change()).as_json())
@@ -240,4 +241,4 @@ def test_the_json_of_the_changelog() -> None:
 
 def test_the_json_of_a_mirror() -> None:
     assert sorted(documented("### keelfs mirror status --json")) == sorted(mirror.describe(changelog_pb2.MirrorStatusReply()))
-    assert sorted(documented("### keelfs mirror list --json")) == sorted(mirror.describe_mirror(changelog_pb2.KnownMirror()))
+    assert sorted(documented("### keelfs mirror list --json")) == sorted(fields_of(changelog_pb2.KnownMirror()))

@@ -18,7 +18,7 @@ import os
 import shlex
 import sys
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import typer
@@ -82,6 +82,24 @@ def emit_json(document: Any) -> None:
     """Print the command's answer as JSON. Bytes become text with escapes that os.fsencode undoes."""
     json.dump(document, sys.stdout, indent=2, sort_keys=False, default=_plain)
     sys.stdout.write("\n")
+
+
+def fields_of(message: Any, *left_out: str) -> dict[str, Any]:
+    """Convert a protobuf message for JSON, without these fields at any depth. Unlike in protobuf's own JSON, numbers stay
+    numbers. An absent optional number is None."""
+    found: dict[str, Any] = {}
+    for field in (one for one in message.DESCRIPTOR.fields if one.name not in left_out):
+        value = getattr(message, field.name)
+        if isinstance(value, Mapping):
+            value = dict(value)
+        elif field.is_repeated:
+            value = [fields_of(one, *left_out) if field.message_type else one for one in value]
+        elif field.message_type:
+            value = fields_of(value, *left_out)
+        elif field.has_presence and not message.HasField(field.name):
+            value = None
+        found[field.name] = value
+    return found
 
 
 def _plain(value: object) -> object:

@@ -17,7 +17,7 @@ import typer
 
 from keelfs.admin.node import all_groups
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import counted, emit_json, emit_table, say
+from keelfs.base.console import counted, emit_json, emit_table, fields_of, say
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_duration
@@ -94,7 +94,7 @@ def show(name: NameArgument, server: ServerArgument = "", admin_at: AdminOption 
     reply.sessions.extend(others.value)
     found = list(map(grants.decode, reply.grants_json))
     if as_json:
-        sessions = [{field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields} for one in reply.sessions]
+        sessions = [fields_of(one) for one in reply.sessions]
         emit_json({"name": name, "grants": list(map(describe, found)), "sessions": sessions})
     else:
         _show(found)

@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
@@ -62,10 +62,7 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "chunks": [
             {
                 "index": chunk.index,
-                "extents": [
-                    {field.name: getattr(e, field.name) for field in e.DESCRIPTOR.fields} | {"objects": list(e.objects)}
-                    for e in chunk.extents
-                ],
+                "extents": [fields_of(e) for e in chunk.extents],
             }
             for chunk in reply.chunks
         ],

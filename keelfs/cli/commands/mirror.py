@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import command, confirm, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.log import configure_logs
@@ -117,9 +117,7 @@ def _say_renewed(data: Path, made: NodeSettings, renewed: Any) -> None:
 
 def describe(reply: changelog_pb2.MirrorStatusReply) -> dict[str, Any]:
     """A mirror as JSON (schema in docs/reference/json.md)."""
-    found = {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
-    del found["choice"]
-    return found | {"only": list(reply.only), "volumes": list(reply.volumes)}
+    return fields_of(reply, "choice")
 
 
 def _owner_fields(reply: changelog_pb2.MirrorStatusReply) -> list[tuple[str, object]]:
@@ -269,19 +267,13 @@ def copy(
         raise typer.Exit(ExitCode.PARTIAL)
 
 
-def describe_mirror(one: changelog_pb2.KnownMirror) -> dict[str, Any]:
-    """A known mirror as JSON (schema in docs/reference/json.md)."""
-    found = {field.name: getattr(one, field.name) for field in one.DESCRIPTOR.fields}
-    return found | {"covers": list(one.covers), "lacks": dict(one.lacks)}
-
-
 def list_(server: ServerArgument = "", admin_at: AdminOption = "", as_json: JsonOption = False) -> None:
     """List the mirrors of a cluster."""
     with asked(server, admin_at) as client:
         clients, standing = client.each_group(), client.mirror_status()
         found = [({"group": group} if len(clients) > 1 else {}, one) for group in clients for one in clients[group].mirrors()]
     if as_json:
-        emit_json([place | describe_mirror(one) for place, one in found])
+        emit_json([place | fields_of(one) for place, one in found])
     elif standing.mirrors:
         say(f"this cluster is a mirror; ask its source, {standing.source}, which knows all mirrors")
     elif not found:

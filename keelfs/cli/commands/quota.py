@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
@@ -98,7 +98,7 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "inodes_used": quota.files + quota.dirs,
         "files": quota.files,
         "dirs": quota.dirs,
-        "limits": {field.name: getattr(limits, field.name) for field in limits.DESCRIPTOR.fields} if limits else None,
+        "limits": fields_of(limits) if limits else None,
         "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
         "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT},
         "inherited": quota.inherited,

@@ -8,14 +8,13 @@ from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
-from google.protobuf.message import Message
 
 from keelfs.admin.node import all_groups, cluster_view
 from keelfs.admin.node.certificate_use import CaUse
 from keelfs.admin.node.cluster_view import ClusterView, HealthVerdict, NodeView
 from keelfs.admin.node.protection import VolumeProtection
 from keelfs.admin_client import admin
-from keelfs.base.console import counted, emit_fields, emit_json, emit_table, say, show, size_text, time_text
+from keelfs.base.console import counted, emit_fields, emit_json, emit_table, fields_of, say, show, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import quota
@@ -30,10 +29,6 @@ _SESSIONS_SHOWN = 100
 _BACKUPS_SHOWN = 100
 _NODE_COLUMNS = ("node", "role", "term", "applied", "lag", "connected", "clients", "version", "note")
 _LEADING = (SINGLE, "leader")
-
-
-def _fields(message: Message) -> dict[str, Any]:
-    return {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
 
 
 def describe(view: ClusterView, verdict: HealthVerdict, reply: admin_pb2.StatusReply | None) -> dict[str, Any]:
@@ -67,19 +62,11 @@ def describe_health(view: ClusterView, verdict: HealthVerdict) -> dict[str, Any]
 
 def describe_server(reply: admin_pb2.StatusReply) -> dict[str, Any]:
     """A server as JSON (schema in docs/reference/json.md): the reply's own fields, numbers as numbers."""
-    facts = _fields(reply)
-    del facts["sessions_by_ca"], facts["group"], facts["catalog_behind_ms"], facts["mirrors"]
-    facts["refusals"] = dict(reply.refusals)
-    facts["mirrors_lapsed"] = list(reply.mirrors_lapsed)
-    facts["schedules_overdue"] = list(reply.schedules_overdue)
-    facts["stores_lost"] = list(reply.stores_lost)
-    facts["cas_trusted"] = list(reply.cas_trusted)
-    facts["soft_exceeded"] = [quota.describe(one) for one in reply.soft_exceeded]
-    facts["backup"] = _fields(reply.backup) if reply.HasField("backup") else None
-    for name in ("sessions", "quarantines", "backups", "set_aside"):
-        facts[name] = [_fields(one) for one in getattr(reply, name)]
-    facts["stalls"] = [_fields(one.stall) | {"age_s": one.age_s} for one in reply.stalls]
-    return facts
+    return fields_of(reply, "sessions_by_ca", "group", "catalog_behind_ms", "mirrors") | {
+        "soft_exceeded": [quota.describe(one) for one in reply.soft_exceeded],
+        "backup": fields_of(reply.backup) if reply.HasField("backup") else None,
+        "stalls": [fields_of(one.stall) | {"age_s": one.age_s} for one in reply.stalls],
+    }
 
 
 def _leases_text(reply: admin_pb2.StatusReply) -> str:

@@ -10,12 +10,12 @@ import queue
 import threading
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
@@ -63,14 +63,9 @@ def _shown(volume: str, path: bytes) -> str:
     return f"{volume}:{plain(os.fsdecode(path))}"
 
 
-def describe(reply: changelog_pb2.StatReply) -> dict[str, Any]:
-    """A node's changelog as JSON (schema in docs/reference/json.md)."""
-    return {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
-
-
 def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     if as_json:
-        emit_json(describe(reply))
+        emit_json(fields_of(reply))
         return
     keep = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
     emit_fields(

@@ -8,12 +8,11 @@ from contextlib import nullcontext
 from dataclasses import asdict
 from typing import Any, Final, NamedTuple
 
-from google.protobuf.message import Message
-
 from keelfs.admin.node import cluster_view
 from keelfs.admin.node.cluster_view import ClusterView
 from keelfs.admin.node.group_activity import Leaders
 from keelfs.admin_client import AdminClient, client_for
+from keelfs.base.console import fields_of
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.protos import activity_pb2, admin_pb2
@@ -81,22 +80,7 @@ def describe(reading: Reading) -> dict[str, Any]:
     assert reading.view is not None
     verdict = cluster_view.judge(reading.view)
     health = {"health": verdict.level.value, "leader": reading.view.leader, "problems": [*map(asdict, verdict.problems)]}
-    seen = _fields(reading.overview)
+    seen = fields_of(reading.overview, "counts")  # which only serve to add rates up
     if not seen["groups"]:
         del seen["groups"]
-    return health | seen | {"mounts": [_fields(one) for one in reading.mounts.mounts]}
-
-
-def _fields(message: Message) -> dict[str, Any]:
-    """Convert a message for JSON. Unlike in protobuf's own JSON, numbers stay numbers. An absent optional number is None."""
-    found: dict[str, Any] = {}
-    for field in message.DESCRIPTOR.fields:
-        if field.name == "counts":  # only for adding rates up
-            continue
-        value = getattr(message, field.name)
-        if field.message_type is not None:
-            value = [_fields(one) for one in value] if field.is_repeated else _fields(value)
-        elif field.has_presence and not message.HasField(field.name):
-            value = None
-        found[field.name] = value
-    return found
+    return health | seen | {"mounts": [fields_of(one, "counts") for one in reading.mounts.mounts]}
