@@ -78,6 +78,11 @@ def is_path(target: str) -> bool:
     return any(one.mountpoint.name == target and one.mountpoint == Path(target).absolute() for one in keelfs_mounts())
 
 
+def names_volume(target: str) -> bool:
+    """Whether a target names a volume or a place in one, and not only a server."""
+    return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
+
+
 def settings_for(target: str) -> Settings:
     """The site's settings. If they name no credentials, and the target is on a mount of this user, with those of the mount."""
     site = settings()

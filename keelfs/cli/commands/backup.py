@@ -23,7 +23,7 @@ from keelfs.cli.commands.cluster.options import NO_NODE, NodeAccess, NodeAddress
 from keelfs.cli.commands.shared_options import AdminOption, GroupOption, JsonOption, ServerArgument
 from keelfs.client.volume_url import SCHEME, VolumeUrl
 from keelfs.config.settings import override
-from keelfs.config.target import is_path, volume_of
+from keelfs.config.target import names_volume, volume_of
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.protos import admin_pb2
 
@@ -58,9 +58,7 @@ def describe(one: admin_pb2.Backup) -> dict[str, Any]:
 
 def _volume_name(source: str) -> str:
     """The volume that an argument names; empty for a server or a store."""
-    if source.startswith(SCHEME):
-        return volume_of(source).volume if source[len(SCHEME) :].partition("/")[2] else ""
-    return volume_of(source).volume if source and "://" not in source and is_path(source) else ""
+    return volume_of(source).volume if names_volume(source) and (source.startswith(SCHEME) or "://" not in source) else ""
 
 
 @contextlib.contextmanager

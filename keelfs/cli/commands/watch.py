@@ -22,8 +22,7 @@ from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, client_of, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
-from keelfs.client.volume_url import SCHEME
-from keelfs.config.target import is_path
+from keelfs.config.target import names_volume
 from keelfs.protos import changelog_pb2
 
 _ATTACHED_MAX = 32  # each is a stream of its own
@@ -108,19 +107,19 @@ def watch(
     """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
     if only_range and (after or history or everything):
         raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
-    if cross and (after or only_range or not _names_tree(target)):
+    if cross and (after or only_range or not names_volume(target)):
         why = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with asked(target, admin_at) as client:
-            recorded = client.changelog_stat(target_url(target).volume if _names_tree(target) else "")
+            recorded = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
         if only_range:
             _show_range(recorded, as_json)
             return
         begin = Position(recorded.first - 1)
     server, volume, path = target, "", b""
-    if _names_tree(target):
+    if names_volume(target):
         url = target_url(target)
         server, volume, path = str(url), url.volume, url.subdir
     reader = client_of(server, admin_at, target)
@@ -160,7 +159,3 @@ def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:
     while not isinstance(found := waiting.get(), Exception):
         yield found
     raise found
-
-
-def _names_tree(target: str) -> bool:
-    return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)

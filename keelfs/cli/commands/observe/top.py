@@ -15,17 +15,10 @@ from keelfs.base.terminal import out, table_width
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption, ServerArgument
 from keelfs.cli.top import readings, screen
 from keelfs.cli.top.terminal import LiveView
-from keelfs.client.volume_url import SCHEME
-from keelfs.config.target import is_path, server_admin_addresses, volume_of
+from keelfs.config.target import names_volume, server_admin_addresses, volume_of
 
 _INTERVAL_MIN_S = 0.1
 _ORDERS = ", ".join(screen.SORT_KEYS.values())
-
-
-def _volume(server: str) -> str:
-    """The volume that a URL or a path on a mount names, or ""."""
-    names_one = server[len(SCHEME) :].partition("/")[2] if server.startswith(SCHEME) else is_path(server)
-    return volume_of(server).volume if names_one else ""
 
 
 def top(
@@ -40,7 +33,10 @@ def top(
     """Show what a cluster is doing: health, operations, latencies, mounts and busy directories."""
     if sort not in screen.SORT_KEYS.values():
         raise typer.BadParameter(f"--sort {sort!r} is not an order; choose one of {_ORDERS}")
-    interval_s, volume = max(parse_duration(interval), _INTERVAL_MIN_S), _volume(server)
+    interval_s, volume = (
+        max(parse_duration(interval), _INTERVAL_MIN_S),
+        volume_of(server).volume if names_volume(server) else "",
+    )
     is_live = not (once or as_json) and sys.stdin.isatty() and sys.stdout.isatty() and not out.is_dumb_terminal
     with contextlib.closing(readings.ClusterPoller(server_admin_addresses(server, admin_at), server, volume)) as reader:
         first = reader.read(sort, out.height if is_live else limit)
