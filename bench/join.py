@@ -236,7 +236,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--home", type=Path, default=HERE / "peers-state", help="where the nodes live")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args(argv)
-    configure_logs("warning", "console", None)
+    configure_logs("warning", "console")
     try:
         row = measure(options)
     except (BenchError, ClientError) as error:

@@ -87,7 +87,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--rounds", type=int, default=15, help="pages from the middle, each another one")
     parser.add_argument("--record", action="store_true", help="write the table into docs/benchmarks.md")
     options = parser.parse_args(argv)
-    configure_logs("warning", "console", None)
+    configure_logs("warning", "console")
     try:
         with ExitStack() as stack:
             site = Site(stack, options.keys)

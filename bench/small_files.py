@@ -241,7 +241,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"there is no part {unknown.pop()}")
     if options.record and options.only:
         parser.error("--record replaces the whole table; name no parts")
-    configure_logs("warning", "console", None)
+    configure_logs("warning", "console")
     rows = []
     print(HEAD)
     try:

@@ -293,7 +293,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     options = parser.parse_args(argv)
     if unknown := {*options.only} - {*PARTS}:
         parser.error(f"there is no part {unknown.pop()}")
-    configure_logs("warning", "console", None)
+    configure_logs("warning", "console")
     rows = []
     print(HEAD)
     try:

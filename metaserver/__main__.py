@@ -75,7 +75,7 @@ def tls_files(ca: str | None, cert: str | None, key: str | None) -> TlsFiles | N
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the server from the command line."""
-    configure_logs("info", "console", None)
+    configure_logs("info", "console")
     try:
         config, ready_fd = parse(argv)
         return serve(config, partial(_announce, ready_fd))

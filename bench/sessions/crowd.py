@@ -153,7 +153,7 @@ async def _serve(mounts: _Mounts) -> None:
 
 if __name__ == "__main__":
     descriptor_limit.raised()
-    configure_logs("error", "console", None)
+    configure_logs("error", "console")
     gc.set_threshold(200_000, 50, 1000)  # a pause would hit all mounts at once
     _url, _first, _count, *_signer = sys.argv[1:]
     _mounts = _Mounts(VolumeUrl.parse(_url), int(_first), int(_count), Path(_signer[0]) if _signer else None)

@@ -20,7 +20,6 @@ from keelfs.base.printable import plain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from structlog.typing import EventDict, Processor
 
@@ -69,9 +68,8 @@ def quiet_library(name: str, *, keep_errors: bool = False) -> None:
     logging.getLogger(name).setLevel(logging.ERROR if keep_errors else logging.CRITICAL)
 
 
-def configure_logs(level: str, form: str, path: Path | None, **fields: object) -> None:
-    """Log to stderr, or append to `path`. `form` is 'console' or 'json'. Every record gets the `fields`.
-    ClientError: a bad argument."""
+def configure_logs(level: str, form: str, **fields: object) -> None:
+    """Log to stderr. `form` is 'console' or 'json'. Every record gets the `fields`. ClientError: a bad argument."""
     with _hidden("rich"):  # structlog would import it for tracebacks that we do not use, in a tenth of a mount's start
         import structlog
 
@@ -80,14 +78,8 @@ def configure_logs(level: str, form: str, path: Path | None, **fields: object) -
             f"log level {level!r} or format {form!r} is unknown; use {'|'.join(LEVELS)} and console|json",
             exit_code=ExitCode.USAGE,
         )
-    stream: Any = sys.stderr
-    if path is not None:
-        try:
-            stream = path.open("a", buffering=1)
-        except OSError as error:
-            raise ClientError(f"cannot write the log file {path}: {error.strerror}") from error
     people = structlog.dev.ConsoleRenderer(
-        colors=stream.isatty(), pad_event_to=30, exception_formatter=structlog.dev.plain_traceback
+        colors=sys.stderr.isatty(), pad_event_to=30, exception_formatter=structlog.dev.plain_traceback
     )
     shared: list[Processor] = [structlog.processors.add_log_level, structlog.processors.TimeStamper(fmt="iso", utc=True)]
     if fields:
@@ -96,7 +88,7 @@ def configure_logs(level: str, form: str, path: Path | None, **fields: object) -
     structlog.configure(
         processors=[*shared, structlog.processors.format_exc_info, *last],
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
-        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(stream))),
+        logger_factory=structlog.WriteLoggerFactory(file=cast("TextIO", _Lossy(sys.stderr))),
     )
     logging.basicConfig(level=logging.WARNING, handlers=[_Forward()], force=True)  # others' libraries are chatty
 

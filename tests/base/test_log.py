@@ -16,7 +16,7 @@ from tests.logs import capture_logs
 TALKS = """
 import logging
 from keelfs.base.log import configure_logs, get_logger
-configure_logs("info", "console", None)
+configure_logs("info", "console")
 for _ in range(1000):
     get_logger("server").info("a line that finds no room", filler="x" * 100)
 logging.getLogger("library").warning("another one")
@@ -74,7 +74,7 @@ def test_a_program_may_use_the_generic_wrapper_of_structlog() -> None:
 
 
 def test_json_lines() -> None:
-    record = json.loads(_stderr_of("configure_logs('info', 'json', None)"))
+    record = json.loads(_stderr_of("configure_logs('info', 'json')"))
     assert (record["event"], record["level"]) == ("99% full", "warning")
 
 

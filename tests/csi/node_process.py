@@ -119,5 +119,5 @@ async def main(directory: Path, times: Times) -> None:
 
 
 if __name__ == "__main__":
-    configure_logs("info", "console", None)
+    configure_logs("info", "console")
     asyncio.run(main(Path(sys.argv[1]), dataclasses.replace(_TIMES, **json.loads(sys.argv[2]))))

@@ -75,7 +75,7 @@ def test_json_keeps_every_byte(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_logs_for_people(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
-    configure_logs("info", "console", None)
+    configure_logs("info", "console")
     try:
         raise ValueError(HOSTILE)
     except ValueError:

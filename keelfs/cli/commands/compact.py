@@ -43,7 +43,7 @@ def compact(
 
     Snapshots and backups keep the old objects until they are deleted. Older dumps lose the data that this moves.
     """
-    configure_logs("warning", settings().log_format, None)
+    configure_logs("warning", settings().log_format)
     if reencrypt and copy_sources:
         why = "--reencrypt and --copy-sources exclude each other; run one after the other"
         raise ClientError(why, exit_code=ExitCode.USAGE)

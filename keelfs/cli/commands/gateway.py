@@ -58,7 +58,7 @@ def _serve(protocol: str, url: str, listen: str, options: GatewayOptions) -> Non
     from keelfs.gateway.running import GatewayConfig, run
     from keelfs.web_server import on_port
 
-    configure_logs(settings().log_level, settings().log_format, None)
+    configure_logs(settings().log_level, settings().log_format)
     host, port = _address(listen, options)
     config = GatewayConfig(protocol, url, options.keys, options.https_cert, options.https_key, options.access_log)
     if options.metrics:

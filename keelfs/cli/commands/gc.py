@@ -58,7 +58,7 @@ def gc(
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
 
-    configure_logs("warning", settings().log_format, None)
+    configure_logs("warning", settings().log_format)
     grpc_engine.ignore_forks()
     older_than_s = parse_duration(older_than)
     url = volume_of(target)

@@ -242,7 +242,7 @@ def copy(
     from keelfs.base.rate import Pace
     from keelfs.objects.object_store import store_errors
 
-    configure_logs("info" if follow else "warning", settings().log_format, None)
+    configure_logs("info" if follow else "warning", settings().log_format)
     pace = Pace(parse_size(rate))
 
     def once(client: AdminClient) -> Copied:

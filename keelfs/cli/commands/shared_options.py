@@ -71,4 +71,4 @@ class LogOptions:
 
     def configure(self, **fields: object) -> None:
         """Set up logging, with `fields` added to every record. Raises ClientError."""
-        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, None, **fields)
+        configure_logs(self.log_level or settings().log_level, self.log_format or settings().log_format, **fields)

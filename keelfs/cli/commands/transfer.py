@@ -122,7 +122,7 @@ def _run(options: TransferOptions, *, verbose: bool, as_json: bool) -> None:
         if result.why == NO_SOURCE and report.reasons[result.outcome, NO_SOURCE] == 1:
             say(_ADD_SOURCE)
 
-    configure_logs("warning", settings().log_format, None)
+    configure_logs("warning", settings().log_format)
     began_s = time.monotonic()
     with rate_progress("export" if options.exports else "import", None) as advance:
         report = TransferReport(tell, advance)

@@ -250,7 +250,7 @@ def set_volume(
             changes["sources"] = _sources(client.volume(name), add_source or [], remove_source or [])
         changed = client.set_volume(name, json.dumps(changes)) if changes else None
         if store:
-            configure_logs("warning", settings().log_format, None)
+            configure_logs("warning", settings().log_format)
             move(client, name, store, say, force=force)
         if store or changed is None:
             changed = client.volume(name)

@@ -31,5 +31,5 @@ async def main(role: str, given: Namespace) -> None:
 
 
 if __name__ == "__main__":
-    configure_logs("info", "console", None)
+    configure_logs("info", "console")
     asyncio.run(main(sys.argv[1], flags.parse(sys.argv[1], sys.argv[2:])))

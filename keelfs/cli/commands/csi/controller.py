@@ -25,6 +25,6 @@ def controller(
     from keelfs.csi.controller import running
 
     check_s = parse_duration(check_interval)
-    configure_logs(settings().log_level, settings().log_format, None)
+    configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
     asyncio.run(running.run(path, topology=topology, metrics=metrics, check_s=check_s))

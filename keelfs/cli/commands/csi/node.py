@@ -39,7 +39,7 @@ def node(
     from keelfs.csi.node.host import Host
     from keelfs.csi.serving import until_stopped
 
-    configure_logs(settings().log_level, settings().log_format, None)
+    configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
 
     async def run() -> None:

@@ -44,7 +44,7 @@ def webhook(
     extras.require("kubernetes")
     from keelfs.csi.sidecar.webhook import serve
 
-    configure_logs(settings().log_level, settings().log_format, None)
+    configure_logs(settings().log_level, settings().log_format)
     forbid_core_dumps()  # Secrets may hold the keys of volumes
     given = MountSettings.parse({name: value for name, _, value in (one.partition("=") for one in defaults or ())})
     address, ttl_s = parse_address(where), int(parse_duration(token_ttl))
@@ -72,7 +72,7 @@ def mounter(
     from keelfs.csi.sidecar import layout
     from keelfs.csi.sidecar.mounter import run
 
-    configure_logs(settings().log_level, settings().log_format, None)
+    configure_logs(settings().log_level, settings().log_format)
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: threading.Thread(target=stop.set).start())  # this thread may hold its lock
     if not run(volumes, layout.TOP, stop):

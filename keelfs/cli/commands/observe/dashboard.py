@@ -63,7 +63,7 @@ def dashboard(
     from keelfs.metrics.process import BASIC
 
     site, addresses = settings_for(server), server_admin_addresses(server, admin_at)
-    configure_logs(site.log_level, site.log_format, None)
+    configure_logs(site.log_level, site.log_format)
     tls, names = site.tls_files(addresses), {name.lower() for name in (*(hosts or ()), socket.gethostname())}
     clients = Clients(addresses, tls, insecure=site.insecure)
     if behind is not None:
