@@ -14,9 +14,8 @@ from __future__ import annotations
 
 import enum
 import re
-import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import dropwhile, islice, pairwise, starmap, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
@@ -173,14 +172,6 @@ def slice_of(volume: str, key: str) -> int | None:
     if slice_id >> ORIGIN_SHIFT or object_key(volume, slice_id, index, size) != key:
         return None
     return slice_id
-
-
-def find(
-    store: ObjectStore, volume: str, metadata: Metadata, older_than_s: float, now_s: Callable[[], float] = time.time
-) -> GarbageReport:
-    """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
-    needed = metadata()
-    return added_up(survey(store, volume, needed, now_s() - older_than_s, Keys()), [])
 
 
 def divided(volume: str, needed: Needed, parts: int) -> list[Keys]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from itertools import chain
 from pathlib import Path
 
@@ -18,11 +19,18 @@ from keelfs.objects import garbage, sharing
 from keelfs.objects.garbage import Needed, ObjectKind, SliceSet, slice_of
 from keelfs.objects.layout import object_key
 from keelfs.objects.local_dir import LocalDir
-from keelfs.objects.object_store import ObjectInfo, ObjectStoreError
+from keelfs.objects.object_store import ObjectInfo, ObjectStore, ObjectStoreError
 from keelfs.protos import admin_pb2
 from tests.contracts.memory_store import MemoryStore
 
 NOW_S = 10_000.0
+
+
+def classified(
+    store: ObjectStore, volume: str, metadata: garbage.Metadata, older_than_s: float, now_s: Callable[[], float] = time.time
+) -> garbage.GarbageReport:
+    """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
+    return garbage.added_up(garbage.survey(store, volume, metadata(), now_s() - older_than_s, garbage.Keys()), [])
 
 
 def metadata() -> Needed:
@@ -45,7 +53,7 @@ def removed(store: MemoryStore, found: garbage.GarbageReport) -> list[garbage.Ob
 
 def test_only_unused_objects_are_removed() -> None:
     store = filled()
-    found = garbage.find(store, "v", metadata, 3600, lambda: NOW_S)
+    found = classified(store, "v", metadata, 3600, lambda: NOW_S)
     numbers = {kind.value: count.objects for kind, count in found.counts.items()}
     assert numbers == {"live": 2, "queued": 1, "writing": 1, "young": 0, "leaked": 2, "unknown": 5}
     before = set(store.objects)
@@ -57,13 +65,13 @@ def test_notes_about_the_volume_are_neither_counted_nor_removed() -> None:
     store = MemoryStore()
     store.put(object_key("v", 1, 0, 5), [b"12345"])
     store.put(f"v/{sharing.FOLDER}/{sharing.OWNER}", [b"{}"])
-    found = garbage.find(store, "v", metadata, 3600, lambda: NOW_S)
+    found = classified(store, "v", metadata, 3600, lambda: NOW_S)
     assert {kind: count.objects for kind, count in found.counts.items() if count.objects} == {ObjectKind.LIVE: 1}
     assert found.leaked == []
 
 
 def test_what_is_young_stays() -> None:
-    found = garbage.find(filled(), "v", metadata, 3600, lambda: 3599.0)
+    found = classified(filled(), "v", metadata, 3600, lambda: 3599.0)
     assert (found.leaked, found.counts[ObjectKind.YOUNG].objects) == ([], 2)
 
 
@@ -78,12 +86,12 @@ def test_a_listing_that_breaks_off_removes_nothing() -> None:
     store = Breaks()
     store.objects = filled().objects
     with pytest.raises(ObjectStoreError):
-        garbage.find(store, "v", metadata, 0, lambda: NOW_S)
+        classified(store, "v", metadata, 0, lambda: NOW_S)
 
 
 def test_what_the_second_look_needs_stays() -> None:
     store = filled()
-    found = garbage.find(store, "v", metadata, 0, lambda: NOW_S)
+    found = classified(store, "v", metadata, 0, lambda: NOW_S)
     again = metadata()._replace(used=SliceSet([1, 3, 70_000]))
     list(garbage.remove(store, "v", found.leaked, lambda: again))
     assert object_key("v", 3, 0, 5) in store.objects
@@ -95,8 +103,8 @@ def test_uploads_that_broke_off(tmp_path: Path) -> None:
     store.put(object_key("v", 1, 0, 5), [b"12345"])
     rest = tmp_path / "v/chunks/0/0/.tmp-0011223344556677"
     rest.write_bytes(b"123")
-    assert not garbage.find(store, "v", metadata, 3600).leaked
-    found = garbage.find(store, "v", metadata, -3600)
+    assert not classified(store, "v", metadata, 3600).leaked
+    found = classified(store, "v", metadata, -3600)
     assert [info.key for info in found.leaked] == ["v/chunks/0/0/.tmp-0011223344556677"]
     list(garbage.remove(store, "v", found.leaked, metadata))
     assert not rest.exists()
@@ -145,7 +153,7 @@ def test_shared_data_of_a_loaded_volume_is_no_garbage(tmp_path: Path) -> None:
         store.put(object_key("v", number, 0, 1), [b"x"])
     sharing.declare(store, "v", "ab", 2)
     metadata = lambda: Needed(SliceSet(), SliceSet(), [], 9)  # noqa: E731
-    found = garbage.find(store, "v", metadata, 0, lambda: 1e12)
+    found = classified(store, "v", metadata, 0, lambda: 1e12)
     assert [info.key for info in found.leaked] == [object_key("v", 3, 0, 1)]
     sharing.declare(store, "v", "cd", 3)  # between the look and the removal
     assert list(garbage.remove(store, "v", found.leaked, metadata)) == []
@@ -163,7 +171,7 @@ def test_ranges_of_keys_find_what_one_listing_finds(tmp_path: Path, processes: i
     with open(tmp_path / "leaked", "w+") as file:
         found = find(store.url, "v", state, 1e12, Processes(processes), file)
         assert ([info.key for info in found.leaked], len(found.leaked), found.unknown) == (leaked, 5, unknown)
-        assert found.counts == garbage.find(store, "v", lambda: state, 0, lambda: 1e12).counts
+        assert found.counts == classified(store, "v", lambda: state, 0, lambda: 1e12).counts
         assert list(garbage.remove(store, "v", found.leaked, lambda: state)) == [garbage.ObjectCount(5, 5)]
 
 

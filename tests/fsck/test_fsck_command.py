@@ -11,7 +11,7 @@ import pytest
 from click.testing import Result
 from typer.testing import CliRunner
 
-from keelfs.admin.fsck.findings import OBJECT_FAULTS, Findings
+from keelfs.admin.fsck.findings import Findings
 from keelfs.base.exit_codes import FsckExitCode
 from keelfs.cli.commands import fsck as command
 from keelfs.cli.main import make_app
@@ -113,6 +113,17 @@ def test_a_bug_is_not_taken_for_a_repair(scene: Scene, monkeypatch: pytest.Monke
 def rows(title: str) -> list[list[str]]:
     part = TEXT.split(f"\n## {title}\n")[1].split("\n## ")[0]
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in part.splitlines() if line.startswith("|")]
+
+
+#: What can be wrong with objects.
+OBJECT_FAULTS = {
+    "O1": "An object is missing.",
+    "O2": "The size of an object differs from the size in its name.",
+    "O3": "An object's bytes do not match their checksums.",
+    "O4": "A block in the disk cache is damaged.",
+    "O5": "An object that was imported in place is gone, changed, or no longer allowed.",
+    "O6": "An object matches its checksums, but not its digest in the metadata.",
+}
 
 
 def test_the_document() -> None:

@@ -14,16 +14,6 @@ from typing import Any, Final
 
 from keelfs.base.exit_codes import FsckExitCode
 
-#: What can be wrong with objects.
-OBJECT_FAULTS: Final = {
-    "O1": "An object is missing.",
-    "O2": "The size of an object differs from the size in its name.",
-    "O3": "An object's bytes do not match their checksums.",
-    "O4": "A block in the disk cache is damaged.",
-    "O5": "An object that was imported in place is gone, changed, or no longer allowed.",
-    "O6": "An object matches its checksums, but not its digest in the metadata.",
-}
-
 #: This many findings of each number are kept in full; the rest is counted.
 SHOWN_MAX: Final = 1000
 
