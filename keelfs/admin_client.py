@@ -19,7 +19,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -774,17 +774,27 @@ def client_for(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *,
     return AdminClient(addresses, timeout_s, tls=tls, insecure=site.insecure)
 
 
-@contextmanager
-def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> Iterator[AdminClient]:
-    """Yield the client that `client_for` gives, and close it afterwards."""
-    client = client_for(addresses, timeout_s, target=target)
-    try:
-        yield client
-    finally:
-        client.close()
+def admin(addresses: str | Sequence[str], timeout_s: float = _TIMEOUT_S, *, target: str = "") -> closing[AdminClient]:
+    """The client that `client_for` gives, for a `with` statement that closes it."""
+    return closing(client_for(addresses, timeout_s, target=target))
 
 
 def asked(server: str, admin_at: str, target: str = "") -> AbstractContextManager[AdminClient]:
     """An `admin` client for the cluster to which `server` belongs, as a command's arguments name it. `target`: the argument
     that led to `server`, if that is another."""
     return admin(server_admin_addresses(server, admin_at), target=target or server)
+
+
+def patiently(call: Callable[[], T], limit_s: float, *, errno: int = 0, tell: Callable[[ClientError], None] | None = None) -> T:
+    """Repeat an idempotent call every second while the cluster is unavailable, or else while it refuses with `errno`."""
+    until_s = time.monotonic() + limit_s
+    while True:
+        try:
+            return call()
+        except ClientError as error:
+            may_pass = error.errno == errno if errno else error.exit_code == ExitCode.UNAVAILABLE
+            if not may_pass or time.monotonic() > until_s:
+                raise
+            if tell is not None:
+                tell(error)
+        time.sleep(1)

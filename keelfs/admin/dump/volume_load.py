@@ -8,17 +8,15 @@ Such a copy must change nothing outside itself, so its junctions become empty di
 from __future__ import annotations
 
 import functools
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import closing
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from keelfs.admin.stores import store_owner
-from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, patiently
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode
 from keelfs.core.inode import junctions
 from keelfs.core.inode.inode_flags import JUNCTION
 from keelfs.objects import sharing
@@ -30,8 +28,6 @@ from keelfs.protos.dump_frames import Frame
 from keelfs.protos.dump_pb2 import Batch, End, Header
 
 PATIENCE_S: Final = 60.0
-_T = TypeVar("_T")
-_AGAIN_S: Final = 0.5
 
 
 class Loaded(NamedTuple):
@@ -53,12 +49,12 @@ def load(client: AdminClient, frames: Iterable[Frame], name: str, store: str, *,
         elif frame.kind == dump_frames.BATCH:
             message = frame.message if adopt else _without_junctions(frame.message, detached)
             if batch >= begun.batches:
-                _patiently(functools.partial(client.load_nodes, begun.volume_id, batch, message))
+                patiently(functools.partial(client.load_nodes, begun.volume_id, batch, message), PATIENCE_S)
             batch += 1
         else:
             end = End.FromString(frame.message)
             finish = functools.partial(client.finish_load, begun.volume_id, batch, end.nodes)
-            return Loaded(_patiently(finish), end.nodes, begun.batches, detached)
+            return Loaded(patiently(finish, PATIENCE_S), end.nodes, begun.batches, detached)
     raise ClientError("the dump has no end")  # the source of the frames reports this first
 
 
@@ -79,18 +75,6 @@ def _without_junctions(message: bytes, targets: list[str]) -> bytes:
     return batch.SerializeToString()
 
 
-def _patiently(call: Callable[[], _T]) -> _T:
-    """Repeat an idempotent call while the server restarts or a leader is elected."""
-    until_s = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            return call()
-        except ClientError as error:
-            if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
-                raise
-        time.sleep(_AGAIN_S)
-
-
 def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool, force: bool) -> admin_pb2.LoadProgress:
     try:
         header = Header.FromString(frame.message)
@@ -103,7 +87,7 @@ def _begin(client: AdminClient, frame: Frame, name: str, store: str, adopt: bool
             owned = {one.prefix for one in header.origins if not one.borrowed}
             effort = store_owner.Effort.FORCED if force else store_owner.Effort.ASKED
             store_owner.require_unused(client, opened, owned, name, effort)
-        begun = _patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt))
+        begun = patiently(lambda: client.begin_load(name, frame.message, store, adopt=adopt), PATIENCE_S)
         settings = VolumeSettings.parse(begun.settings_json)
         for origin in settings.origins.values():
             if not origin.owned:

@@ -16,10 +16,9 @@ from typing import Any, Final
 from keelfs.admin.node.groups import add_up_to
 from keelfs.admin.stores import store_owner
 from keelfs.admin.volume import formatting
-from keelfs.admin_client import AdminClient
+from keelfs.admin_client import AdminClient, patiently
 from keelfs.base.console import say
 from keelfs.base.errors import ClientError
-from keelfs.base.exit_codes import ExitCode
 from keelfs.core.access import grant as grants
 from keelfs.core.access.grant import Grant, Role
 from keelfs.csi import api, secret
@@ -91,15 +90,8 @@ async def _write_secrets(kubernetes: api.Api, wanted: issuing.WantedSecrets) -> 
 
 
 def _cluster_id(cluster: AdminClient) -> str:
-    until_s = time.monotonic() + _WAIT_S
-    while True:
-        try:
-            return cluster.members().cluster_id  # it waits for some seconds by itself
-        except ClientError as error:
-            if error.exit_code != ExitCode.UNAVAILABLE or time.monotonic() > until_s:
-                raise
-            say(f"waiting for the pods of the StatefulSet {addresses.NAME}; see `kubectl logs {addresses.pod(0)} -c join`")
-            time.sleep(1)
+    waiting = f"waiting for the pods of the StatefulSet {addresses.NAME}; see `kubectl logs {addresses.pod(0)} -c join`"
+    return patiently(cluster.members, _WAIT_S, tell=lambda _: say(waiting)).cluster_id
 
 
 async def _record(kubernetes: api.Api, cluster_id: str) -> None:
@@ -162,16 +154,7 @@ def _is_updated(found: api.Json | None) -> bool:
 
 def _finalize(cluster: AdminClient) -> None:
     """Finalize the format. The first volume would too, but not while a pod has joined and its server has yet to start."""
-    until_s = time.monotonic() + _WAIT_S
-    while True:
-        try:
-            cluster.finalize()
-            return
-        except ClientError as error:
-            if error.errno != errno.EBUSY or time.monotonic() > until_s:
-                raise
-            say(f"waiting: {error}")
-            time.sleep(1)
+    patiently(cluster.finalize, _WAIT_S, errno=errno.EBUSY, tell=lambda error: say(f"waiting: {error}"))
 
 
 def first_volume(cluster: AdminClient, name: str, settings: dict[str, Any]) -> None:
