@@ -22,6 +22,7 @@ from keelfs.api.file_handle import PIECE_BYTES, FileHandle
 from keelfs.base.buffers import Buffer
 from keelfs.base.errors import FsError
 from keelfs.base.tasks import on_own_stack
+from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
 from keelfs.client.snapshot_diff import DiffEntry
 from keelfs.core.snapshots.namespace import is_live
@@ -30,7 +31,7 @@ from keelfs.objects.foreign.sources import Sources, is_of_keelfs
 from keelfs.objects.object_store import ObjectMissing, ObjectStoreError
 from keelfs.transfer import uploads
 from keelfs.transfer.keys import key_of, path_text
-from keelfs.transfer.parallel import Start, Threads, completed, tasks
+from keelfs.transfer.parallel import Start, completed, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
 from keelfs.transfer.tree import TransferTree, mtime_of
 
@@ -74,7 +75,7 @@ class Export:
         tree: TransferTree,
         sources: Sources,
         own: tuple[str, ...],
-        threads: Threads,
+        threads: Workers,
         options: TransferOptions,
         report: TransferReport,
     ) -> None:
@@ -92,7 +93,7 @@ class Export:
     async def run(self, top: bytes) -> None:
         """Export the file or directory with this path. Raises ObjectStoreError if the listing fails, FsError for the path."""
         self._top, attr = top, await self._tree.top(top)
-        self._was_empty = not await self._threads.run(partial(any, self._bucket.pages()))
+        self._was_empty = not await self._threads.run(any, self._bucket.pages())
         if self._options.changes is not None:
             if is_live(attr.ino):
                 raise FsError(errno.EINVAL, "it is a directory with the name of a snapshot; use PATH/.snapshots/NAME")
@@ -126,7 +127,7 @@ class Export:
             if key.startswith(self._own) or self._may_be_read(key):
                 raise Skipped(f"{self._bucket.name(key)} is not deleted, because files may be read from it")
             if not self._options.dry_run:
-                await self._threads.run(partial(uploads.delete, self._bucket, key))
+                await self._threads.run(uploads.delete, self._bucket, key)
             self._report.add(TransferResult(Outcome.DELETED, path))
 
     def _may_be_read(self, key: str) -> bool:
@@ -175,7 +176,7 @@ class Export:
         if self._was_empty:
             return False
         try:
-            found = await self._threads.run(partial(self._bucket.head, key))
+            found = await self._threads.run(self._bucket.head, key)
         except ObjectMissing:
             return False
         if (found.size, found.mtime_ns) == (attr.fields.size, mtime_of(attr)):
@@ -192,7 +193,7 @@ class Export:
             attr = await self._tree.attributes(file)
             contents, size = _Contents(self._tree, file, attr, self._report), attr.fields.size
             if size <= uploads.PART_BYTES:
-                await self._threads.run(partial(uploads.put, self._bucket, key, await contents.read(0, size), mtime_of(attr)))
+                await self._threads.run(uploads.put, self._bucket, key, await contents.read(0, size), mtime_of(attr))
             else:
                 async with self._large:
                     await self._upload_in_parts(key, contents, size, mtime_of(attr))
@@ -203,15 +204,15 @@ class Export:
         receipts: dict[int, str] = {}
 
         async def add(number: int, data: list[Buffer]) -> None:
-            receipts[number] = await completed(self._threads.run(partial(upload.add, number, data)))  # before any abort
+            receipts[number] = await completed(self._threads.run(upload.add, number, data))  # before any abort
 
-        beginning = self._threads.run(partial(uploads.begin, self._bucket, key, mtime_ns))
+        beginning = self._threads.run(uploads.begin, self._bucket, key, mtime_ns)
         try:
             upload = await completed(beginning)
             async with tasks(asyncio.Semaphore(_PARTS_AT_ONCE)) as start:
                 for number, offset in enumerate(range(0, size, part_bytes), 1):
                     await start(partial(add, number, await contents.read(offset, part_bytes)))
-            await completed(self._threads.run(partial(upload.finish, [receipts[number] for number in sorted(receipts)])))
+            await completed(self._threads.run(upload.finish, [receipts[number] for number in sorted(receipts)]))
         except BaseException:
             with contextlib.suppress(ObjectStoreError):  # the next export of the key aborts it
                 await completed(self._threads.run((await beginning).abort))

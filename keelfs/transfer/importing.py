@@ -18,13 +18,14 @@ from typing import Final
 
 from keelfs.api.file_handle import FileHandle
 from keelfs.base.buffers import Buffer
+from keelfs.base.workers import Workers
 from keelfs.client.attr import Attr
 from keelfs.objects.foreign.bucket import Foreign, ForeignBucket
 from keelfs.objects.object_store import ObjectMissing
 from keelfs.transfer.in_place import InPlace, Pinned
 from keelfs.transfer.keys import Clashes, names_of
 from keelfs.transfer.packs import FILES_MAX, Packs
-from keelfs.transfer.parallel import Start, Threads, completed, tasks
+from keelfs.transfer.parallel import Start, completed, tasks
 from keelfs.transfer.report import Outcome, Skipped, TransferOptions, TransferReport, TransferResult
 from keelfs.transfer.tree import TransferTree, mtime_of
 
@@ -42,7 +43,7 @@ class Import:
         in_place: InPlace,
         packs: Packs,
         own: tuple[str, ...],
-        threads: Threads,
+        threads: Workers,
         options: TransferOptions,
         report: TransferReport,
     ) -> None:
@@ -78,14 +79,14 @@ class Import:
     async def _listing(self) -> AsyncIterator[Foreign]:
         """The objects below the prefix. If there are none, the URL may name one object."""
         pages, is_empty = self._bucket.pages(), True
-        while (page := await self._threads.run(partial(next, pages, None))) is not None:
+        while (page := await self._threads.run(next, pages, None)) is not None:
             for found in page:
                 is_empty = False
                 yield found
         if is_empty and self._prefix:
             key = self._prefix.removesuffix("/")
             try:
-                found = await self._threads.run(partial(self._bucket.head, key))
+                found = await self._threads.run(self._bucket.head, key)
             except ObjectMissing:
                 return
             self._prefix = key[: key.rfind("/") + 1]
@@ -157,12 +158,12 @@ class Import:
         return mtime_of(existing) == found.mtime_ns or mtime_of(existing) == await self._stated_time(found)
 
     async def _stated_time(self, found: Foreign) -> int:
-        return (await self._threads.run(partial(self._bucket.head, found.key))).mtime_ns
+        return (await self._threads.run(self._bucket.head, found.key)).mtime_ns
 
     async def _fetch(self, found: Foreign, offset: int) -> tuple[Buffer, Foreign]:
         """One part of an object, and the object that it is from."""
         length = min(PART_BYTES, found.size - offset)
-        data, seen = await self._threads.run(partial(self._bucket.read, found.key, found.etag, "", offset, length))
+        data, seen = await self._threads.run(self._bucket.read, found.key, found.etag, "", offset, length)
         if seen.size != found.size:
             raise Skipped(_REPLACED)
         self._report.advance(length)

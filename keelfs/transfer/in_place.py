@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable
 
+    from keelfs.base.workers import Workers
     from keelfs.client.data.volume_store import VolumeStore
     from keelfs.client.session.slice_service import MetaSliceService
     from keelfs.objects.cloud.bucket import BucketUrl
     from keelfs.objects.foreign.bucket import Foreign
     from keelfs.objects.volume_settings import VolumeSettings
-    from keelfs.transfer.parallel import Threads
 
 #: A smaller object costs about as much to copy as to refer to, and its copy is read with one request instead of two.
 BYTES_MIN: Final = 1 << 20
@@ -55,7 +55,7 @@ class InPlace:
         settings: VolumeSettings,
         store: VolumeStore,
         service: MetaSliceService,
-        threads: Threads,
+        threads: Workers,
     ) -> None:
         self._bucket = bucket
         self._objects = settings.objects(volume)
@@ -68,7 +68,7 @@ class InPlace:
         """The object, or why it must be copied. Raises ObjectStoreError after temporary errors."""
         if why := self._why_not(found):
             return why
-        return await self._threads.run(partial(self._pin, found))
+        return await self._threads.run(self._pin, found)
 
     def _why_not(self, found: Foreign) -> str:
         objections = {
@@ -109,7 +109,7 @@ class InPlace:
 
         async def chunk(offset: int) -> None:
             number, size = await self._service.new_slice_id(), min(CHUNK_BYTES, pinned.size - offset)
-            await self._threads.run(partial(self._put, pinned.reference._replace(offset=offset), number, size))
+            await self._threads.run(self._put, pinned.reference._replace(offset=offset), number, size)
             whole = SliceToCommit(offset // CHUNK_BYTES, 0, number, size, 0, size, b"")
             await completed(self._service.commit(ino, [whole], 0, False))
             self._service.settled(number)

@@ -7,12 +7,12 @@ more unnamed file, and each file shares its range of that.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from itertools import accumulate
 from typing import Final
 
 from keelfs.api.file_handle import FileHandle
 from keelfs.base.buffers import Buffer, joined
+from keelfs.base.events import wait_at_most
 from keelfs.transfer.parallel import completed
 from keelfs.transfer.tree import TransferTree
 
@@ -31,9 +31,7 @@ class _Pack:
         self.stored = asyncio.create_task(self._store(tree, directory))
 
     async def _store(self, tree: TransferTree, directory: int) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_WAIT_S):
-                await self.is_closed.wait()
+        await wait_at_most(self.is_closed, _WAIT_S)
         self.is_closed.set()
         with await tree.unnamed(directory, 0o600) as whole:
             await whole.write(0, joined([data for _, data in self.files]))

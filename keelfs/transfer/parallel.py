@@ -1,11 +1,10 @@
-"""Runs a bounded number of tasks at a time, and their blocking calls in threads."""
+"""Runs a bounded number of tasks at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], Awaitable[asyncio.Task[None]]]
@@ -43,16 +42,3 @@ async def completed(work: Awaitable[T]) -> T:
     except asyncio.CancelledError:
         await asyncio.shield(asyncio.gather(future, return_exceptions=True))
         raise
-
-
-class Threads:
-    """A thread pool for the calls to object stores, which make their own retries."""
-
-    def __init__(self, count: int) -> None:
-        self._pool = ThreadPoolExecutor(count, "transfer")
-
-    def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
-        return asyncio.get_running_loop().run_in_executor(self._pool, call)
-
-    def close(self) -> None:
-        self._pool.shutdown(wait=False, cancel_futures=True)

@@ -15,6 +15,7 @@ from keelfs.api.paths import PathResolver
 from keelfs.base.buffers import pool_freed_buffers
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.workers import Workers
 from keelfs.client.session.slice_service import MetaSliceService
 from keelfs.client.volume_url import SCHEME
 from keelfs.config.target import located, settings_for, volume_path
@@ -26,7 +27,6 @@ from keelfs.transfer.importing import Import
 from keelfs.transfer.in_place import InPlace
 from keelfs.transfer.keys import own_prefixes
 from keelfs.transfer.packs import Packs
-from keelfs.transfer.parallel import Threads
 from keelfs.transfer.report import TransferOptions, TransferReport, explained
 from keelfs.transfer.tree import TransferTree
 
@@ -38,7 +38,7 @@ def run(options: TransferOptions, report: TransferReport) -> None:
         raise ClientError(f"the bucket must be an s3://, gs:// or az:// URL; {advice}", exit_code=ExitCode.USAGE)
     with store_errors("the bucket does not work"):
         bucket = ForeignBucket(BucketUrl.of(options.bucket), profile=options.profile)
-    with contextlib.closing(bucket), contextlib.closing(Threads(2 * options.jobs)) as threads:
+    with contextlib.closing(bucket), contextlib.closing(Workers("transfer", 2 * options.jobs)) as threads:
         try:
             asyncio.run(_connect_and_run(_config(options), bucket, threads, options, report))
         except asyncio.CancelledError:
@@ -71,7 +71,7 @@ def _config(options: TransferOptions) -> Config:
 
 
 async def _connect_and_run(
-    config: Config, bucket: ForeignBucket, threads: Threads, options: TransferOptions, report: TransferReport
+    config: Config, bucket: ForeignBucket, threads: Workers, options: TransferOptions, report: TransferReport
 ) -> None:
     task = asyncio.current_task()
     assert task is not None

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from keelfs.base.workers import Workers
 from keelfs.client.data.volume_store import VolumeStore
 from keelfs.objects.cloud.bucket import BucketUrl
 from keelfs.objects.encryption import Encryption
 from keelfs.objects.foreign.bucket import ForeignBucket
 from keelfs.objects.volume_settings import DataAccess, VolumeSettings
 from keelfs.transfer.in_place import InPlace, Pinned
-from keelfs.transfer.parallel import Threads
 from tests.integration.test_store_credentials import Gate
 from tests.transfer.lake import MIB, Lake
 
@@ -43,7 +43,7 @@ def decide(lake: Lake, store: VolumeStore) -> Iterator[Decide]:
         return asyncio.run(in_place.decide(found._replace(**listed)))
 
     lake.put("open/a", DATA, mtime="-1.25")
-    with closing(ForeignBucket(BucketUrl.of(lake.url()))) as bucket, closing(Threads(1)) as threads:
+    with closing(ForeignBucket(BucketUrl.of(lake.url()))) as bucket, closing(Workers("transfer", 1)) as threads:
         yield run
 
 

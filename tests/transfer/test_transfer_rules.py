@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from keelfs.base.errors import ClientError, FsError
 from keelfs.base.part import Part
+from keelfs.base.workers import Workers
 from keelfs.core.data import sources
 from keelfs.core.entry import SetVolume
 from keelfs.objects.cloud.bucket import BucketUrl
@@ -25,7 +26,7 @@ from keelfs.objects.layout import Origin
 from keelfs.objects.volume_settings import VolumeSettings
 from keelfs.transfer import importing
 from keelfs.transfer.keys import Clashes, key_of, names_of, own_prefixes
-from keelfs.transfer.parallel import Threads, tasks
+from keelfs.transfer.parallel import tasks
 from keelfs.transfer.report import FAILURES_KEPT, Outcome, Skipped, TransferOptions, TransferReport
 from keelfs.transfer.tree import TransferTree
 from tests.core.core_world import World
@@ -136,7 +137,7 @@ def test_parts_without_an_etag_must_be_from_one_upload(seconds: tuple[int, ...],
     bucket = ForeignBucket(BucketUrl.of("s3://lake"))
     bucket.connection.send = mock.Mock(side_effect=answers)  # type: ignore[method-assign]
     no_packs, options = mock.Mock(takes=lambda size: False), TransferOptions("", "", exports=False, jobs=1, copy=True)
-    with closing(Threads(1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
+    with closing(Workers("transfer", 1)) as threads, mock.patch.object(importing, "PART_BYTES", 1):
         asyncio.run(importing.Import(bucket, tree, mock.Mock(), no_packs, (), threads, options, report).run(b"/"))
     assert [why in one.why for one in report.failures] == ([True] if why else [])
     assert tree.publish.called == (not why)
