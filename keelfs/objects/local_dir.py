@@ -88,7 +88,8 @@ class LocalDir:
         fd = self._open(key)
         try:
             with _errors(f"read {key} in {self._root}"):
-                offset = _from_start(fd, offset)
+                if offset < 0:  # from the end
+                    offset = max(os.fstat(fd).st_size + offset, 0)
                 if length is None:
                     length = max(os.fstat(fd).st_size - offset, 0)
                 data = os.pread(fd, length, offset)
@@ -286,10 +287,6 @@ def pread_nowait(fd: int, into: bytearray | memoryview, offset: int) -> int:
     if not hasattr(os, "RWF_NOWAIT"):  # conda builds Python for an old C library
         raise OSError(errno.EOPNOTSUPP, "this build of Python has no preadv2")
     return os.preadv(fd, (into,), offset, os.RWF_NOWAIT)
-
-
-def _from_start(fd: int, offset: int) -> int:
-    return max(os.fstat(fd).st_size + offset, 0) if offset < 0 else offset
 
 
 def write_all(fd: int, buffers: Iterable[bytes | bytearray | memoryview]) -> None:

@@ -181,7 +181,7 @@ def _require_stopped(
 ) -> None:
     if not wanted.until_ns and any(one.has_more() for one in replays):
         raise ClientError(f"the backups have grown during the restore, so their cluster still runs. {_INSTEAD}")
-    own = {node_directory.cluster_id(group_directory.path(wanted.data, group)) for group in _groups_of(replays)}
+    own = {node_directory.cluster_id(group_directory.path(wanted.data, catalog.own_group(one.store))) for one in replays}
     owners = {
         (owner.cluster, owner.admins): (owner, prefix, one.url)
         for one in data
@@ -191,10 +191,6 @@ def _require_stopped(
     for owner, prefix, url in owners.values():
         if why := store_owner.why_alive(owner, stores.get(url), wanted.tls):
             raise ClientError(f"{ownership.NotOwner(prefix, owner)}, which may still run ({why}). {_INSTEAD}")
-
-
-def _groups_of(replays: Sequence[ArchiveReplay]) -> list[int]:
-    return [catalog.own_group(one.store) for one in replays]
 
 
 def _prepare(wanted: ClusterRestoreOptions) -> None:

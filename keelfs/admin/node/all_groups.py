@@ -151,7 +151,3 @@ def volumes(addresses: Sequence[str], connect: Connect) -> Gathered[list[admin_p
         return Gathered(joined_volumes(one.volumes for one in lists.value.values()), lists.missing)
     with connect(groups[0].admin) as client:
         return Gathered(all_volumes(lists.value.values(), client.volume), {})
-
-
-def by_name(lists: Gathered[dict[int, list[admin_pb2.Volume]]]) -> Gathered[list[admin_pb2.Volume]]:
-    return Gathered(joined_volumes(lists.value.values()), lists.missing)

@@ -10,6 +10,7 @@ from keelfs.admin.node import all_groups
 from keelfs.admin.node.all_groups import Gathered
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.protocol.volume_lists import joined_volumes
 from keelfs.protos import activity_pb2 as pb
 from keelfs.protos.latency import Durations, quantile_s
 from keelfs.protos.session_limits import MOUNTS_PAGE_DEFAULT, MOUNTS_PAGE_MAX
@@ -46,7 +47,8 @@ class Leaders:
         return all_groups.ask_leaders(self._groups, self._connect, call, self._limit_s)
 
     def volumes(self) -> Gathered[list[admin_pb2.Volume]]:
-        return all_groups.by_name(self.ask(lambda client: client.own_volumes()))
+        found = self.ask(lambda client: client.own_volumes())
+        return Gathered(joined_volumes(found.value.values()), found.missing)
 
     def overview(self) -> Gathered[pb.OverviewReply]:
         found = self.ask(lambda client: client.overview())

@@ -343,7 +343,7 @@ def _with_settings(directory: Path, made: NodeSettings) -> Iterator[None]:
         yield
     except BaseException:
         if before is None:
-            node_settings.remove(directory)
+            path.unlink(missing_ok=True)
         else:
             atomic_file.replace(RealDisk(), os.fspath(directory), path.name, before)
         raise

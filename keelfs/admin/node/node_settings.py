@@ -155,11 +155,6 @@ def read(directory: Path) -> NodeSettings | None:
     return made
 
 
-def remove(directory: Path) -> None:
-    """Remove the file, because the node could not be created."""
-    (directory / FILE_NAME).unlink(missing_ok=True)
-
-
 def _decode(data: bytes, path: Path) -> NodeSettings:
     try:
         found = json.loads(data)

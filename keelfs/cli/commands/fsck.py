@@ -181,33 +181,31 @@ def _part(text: str, deep: bool) -> Part:
 
 
 def _show(found: Findings, volume: str, repair: bool, executed: bool) -> None:
-    def tell(text: str) -> None:
-        show(text)
 
     for one in found.found:
         if len(one.paths) == 1:
-            tell(f"{one.number}: {one.text} ({one.paths[0]})")
+            show(f"{one.number}: {one.text} ({one.paths[0]})")
             continue
-        tell(f"{one.number}: {one.text}")
+        show(f"{one.number}: {one.text}")
         for path in one.paths:
-            tell(f"    {path}")
+            show(f"    {path}")
     for number, count in sorted(found.counts.items()):
         if count > (shown := sum(one.number == number for one in found.found)):
-            tell(f"{number}: ... and {count - shown} more")
+            show(f"{number}: ... and {count - shown} more")
     if found.losses:
-        tell("could not be saved:" if executed else "cannot be saved:")
+        show("could not be saved:" if executed else "cannot be saved:")
         for text in found.losses:
-            tell(f"  {text}")
+            show(f"  {text}")
     for text in found.remarks:
-        tell(text)
+        show(text)
     for text in found.trouble:
         fail(text)
     objects = f"{found.objects} objects ({size_text(found.object_bytes)})" + (f" in volume {volume}" if volume else "")
     checked = f"index {found.index}: {found.inodes} inodes{' in all volumes' if volume else ''}, {objects}"
-    tell(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
+    show(checked + (f", {size_text(found.read_bytes)} of them read" if found.read_bytes else ""))
     if found.strays:
-        tell(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")
-    tell(_verdict(found, repair, executed))
+        show(f"{found.strays} objects are in no file; `keelfs gc` finds those that are garbage")
+    show(_verdict(found, repair, executed))
 
 
 def _verdict(found: Findings, repair: bool, executed: bool) -> str:

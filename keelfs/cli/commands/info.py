@@ -28,16 +28,12 @@ _INO_DIGITS_MAX = 100
 _SLICES_LOOKED_AT = 16
 
 
-def _text(raw: bytes) -> str:
-    return os.fsdecode(raw)
-
-
 def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
     """An inode as JSON (schema in docs/reference/json.md)."""
     f = Attr(reply.attr).fields
     return {
         "ino": f.ino,
-        "paths": [_text(path) for path in reply.paths],
+        "paths": [os.fsdecode(path) for path in reply.paths],
         "mode": stat.filemode(f.mode),
         "nlink": f.nlink,
         "uid": f.uid,
@@ -52,11 +48,11 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "data_version": f.data_version >> VERSION_SHIFT,
         "open_by": reply.open_by,
         "leased_to": reply.leased_to or None,
-        "leased_directory": _text(reply.leased_directory) or None,
+        "leased_directory": os.fsdecode(reply.leased_directory) or None,
         "shared_by": reply.shared_by,
         "shared_with": list(reply.shared_with),
-        "symlink": _text(reply.symlink) or None,
-        "xattrs": [_text(name) for name in reply.xattr_names],
+        "symlink": os.fsdecode(reply.symlink) or None,
+        "xattrs": [os.fsdecode(name) for name in reply.xattr_names],
         "sources": list(sources),
         "truncated": reply.truncated,
         "chunks": [

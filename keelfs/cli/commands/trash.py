@@ -33,10 +33,6 @@ _TrashArgument = Annotated[
 ]
 
 
-def _text(path: bytes) -> str:
-    return os.fsdecode(path)
-
-
 def remove(
     target: Annotated[str, typer.Argument(metavar="PATH|URL", help="A path on a mount, or keel://host[:port]/volume/path.")],
     skip_trash: Annotated[
@@ -62,7 +58,7 @@ def remove(
             _wait_until_gone(client, url.volume, reply.ino)
     if as_json:
         facts = {"files": reply.files, "directories": reply.directories, "bytes": reply.bytes, "in_trash": reply.kept}
-        emit_json({"path": _text(path), **facts})
+        emit_json({"path": os.fsdecode(path), **facts})
         return
     where = (
         "are in the trash" if reply.kept else "are deleted" if wait else "are removed, and will be deleted in the background"
@@ -121,7 +117,7 @@ def restore(
             found = view.newest(view.below(path))
             if not found:
                 advice = f"give a path relative to {target}, or list the files with: keelfs trash list {target}"
-                raise ClientError(f"the trash has no {_text(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
+                raise ClientError(f"the trash has no {os.fsdecode(path)!r}; {advice}", exit_code=ExitCode.FAILURE)
             wanted |= {item.ino: item for item in found}
         outcomes = view.restore(list(wanted.values()), into)
     _tell(outcomes, as_json)
@@ -171,26 +167,26 @@ def _describe(view: TrashView, item: Removed) -> dict[str, Any]:
     """A removed file or directory as JSON (schema in docs/concepts/trash.md)."""
     path = view.path(item)
     return {
-        "path": _text(path if path is not None else b"?/" + item.name),
+        "path": os.fsdecode(path if path is not None else b"?/" + item.name),
         "hour": item.hour,
         "uid": item.uid,
         "ino": item.ino,
         "size": item.size,
         "directory": item.is_dir,
         "place": path is not None,
-        "entry": f".trash/{item.hour}/{item.uid}/{_text(item.entry)}",
+        "entry": f".trash/{item.hour}/{item.uid}/{os.fsdecode(item.entry)}",
     }
 
 
 def _tell(outcomes: list[MoveOutcome], as_json: bool) -> None:
     failed = [one for one in outcomes if one.errno]
     if as_json:
-        told = [{"path": _text(one.path), "error": errno.errorcode.get(one.errno, str(one.errno))} for one in failed]
+        told = [{"path": os.fsdecode(one.path), "error": errno.errorcode.get(one.errno, str(one.errno))} for one in failed]
         emit_json({"restored": len(outcomes) - len(failed), "failed": told})
     else:
         say(f"{counted(len(outcomes) - len(failed), 'file or directory is', 'files and directories are')} restored")
         for one in failed[:_FAILURES_SHOWN]:
-            say(f"{_text(one.path)}: {_WHY.get(one.errno, one.detail)}")
+            say(f"{os.fsdecode(one.path)}: {_WHY.get(one.errno, one.detail)}")
         if len(failed) > _FAILURES_SHOWN:
             say(f"... and {len(failed) - _FAILURES_SHOWN} more")
     if failed:

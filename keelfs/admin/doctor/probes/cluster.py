@@ -156,8 +156,11 @@ class ClusterProbes:
             overview = self._ask_groups(view, lambda leaders: leaders.overview().value)
             mounts = self._ask_groups(view, lambda leaders: leaders.mounts(_ALL_MOUNTS).value)
         else:
-            self._volumes = self._ask(leader, _volumes)
-            overview, mounts = self._ask(leader, AdminClient.overview), self._ask(leader, _mounts)
+            self._volumes = self._ask(leader, lambda client: admin_pb2.ListVolumesReply(volumes=client.volumes()))
+            overview, mounts = (
+                self._ask(leader, AdminClient.overview),
+                self._ask(leader, lambda client: client.mounts(_ALL_MOUNTS)),
+            )
         self.replies |= {"volumes": self._volumes, "activity": overview, "mounts": mounts}
         probes.observe(facts.Versions, "", partial(_versions, view, mounts), steps=3)
         probes.observe(facts.Hints, "", partial(_hints, overview), steps=3)
@@ -219,14 +222,6 @@ class ClusterProbes:
         return [VolumeUrl(self._remote.clients, name) for name in names[:_VOLUMES_MAX]]
 
 
-def _volumes(client: AdminClient) -> admin_pb2.ListVolumesReply:
-    return admin_pb2.ListVolumesReply(volumes=client.volumes())
-
-
-def _mounts(client: AdminClient) -> activity_pb2.MountsReply:
-    return client.mounts(_ALL_MOUNTS)
-
-
 def _clock(client: AdminClient) -> facts.NodeClock:
     """Measure a node's clock offset. It is read at some moment of a call, so the shortest of several calls is used."""
     readings = []
@@ -234,8 +229,6 @@ def _clock(client: AdminClient) -> facts.NodeClock:
         before_s = time.time()
         theirs_s = client.status().time_ns / 1e9
         after_s = time.time()
-        if not theirs_s:
-            raise ClientError("this version of the server does not tell its time")
         readings.append(facts.NodeClock(theirs_s - (before_s + after_s) / 2, (after_s - before_s) / 2))
     return min(readings, key=lambda one: one.error_s)
 
