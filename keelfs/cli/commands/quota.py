@@ -194,18 +194,11 @@ def set_quota(
             "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
             exit_code=ExitCode.USAGE,
         )
-    if size:
-        request.bytes = parse_size(size)
-    if inodes:
-        request.inodes = parse_count(inodes)
-    if soft_size:
-        request.soft_bytes = parse_size(soft_size)
-    if soft_inodes:
-        request.soft_inodes = parse_count(soft_inodes)
-    if trash_size:
-        request.trash_bytes = parse_size(trash_size)
-    if trash_inodes:
-        request.trash_inodes = parse_count(trash_inodes)
+    sizes = {"bytes": size, "soft_bytes": soft_size, "trash_bytes": trash_size}
+    counts = {"inodes": inodes, "soft_inodes": soft_inodes, "trash_inodes": trash_inodes}
+    for name, text in (sizes | counts).items():
+        if text:
+            setattr(request, name, parse_size(text) if name in sizes else parse_count(text))
     if grace:
         request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
     _change(request, asked(target, admin_at), as_json)
