@@ -15,14 +15,12 @@ import contextlib
 import errno
 import os
 import shutil
-import signal
-import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from keelfs.admin.node import group_directory, groups, local_plan, node_directory, node_grant
+from keelfs.admin.node import group_directory, groups, local_plan, node_directory, node_grant, processes
 from keelfs.admin.node.image_download import download
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.admin.stores import mirror_store
@@ -43,9 +41,6 @@ from keelfs.raft.image.file import ImageHeader
 
 #: Opens a client for a cluster, by its administration addresses, separated by commas.
 Connect = Callable[[str], AbstractContextManager[AdminClient]]
-
-STOP_S: Final = 60.0
-_LOOK_S: Final = 0.05
 
 
 class Renewed(NamedTuple):
@@ -254,24 +249,13 @@ def renew(
 
 def stop(data: Path) -> None:
     """Stop the server that runs in this directory, if there is one. Raises ClientError."""
-    lock = group_directory.lock(data)
-    pid = local_plan.holder(lock)
-    if pid is None:
+    if (pid := local_plan.holder(group_directory.lock(data))) is None:
         return
     try:
-        os.kill(pid, signal.SIGTERM)
+        processes.end([pid])
     except PermissionError as error:
-        raise ClientError(
-            f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command",
-            exit_code=ExitCode.DENIED,
-        ) from error
-    except ProcessLookupError:
-        pass
-    until_s = time.monotonic() + STOP_S
-    while local_plan.holder(lock) is not None:
-        if time.monotonic() > until_s:
-            raise ClientError(f"the server on {data} (process {pid}) does not stop; stop it, and repeat the command")
-        time.sleep(_LOOK_S)
+        why = f"the server on {data} (process {pid}) belongs to another user; stop it, and repeat the command"
+        raise ClientError(why, exit_code=ExitCode.DENIED) from error
 
 
 def _free_name(data: Path) -> Path:
