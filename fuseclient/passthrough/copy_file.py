@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from keelfs.base.errors import ignoring
+from keelfs.base.local_files import open_fd
 
 SEGMENT_BYTES: Final = 64 << 10
 _DIGEST_BYTES: Final = 16
@@ -188,10 +189,5 @@ class CopyFile:
             finally:
                 os.utime(fd, ns=(0, 0))
 
-    @contextlib.contextmanager
-    def _opened(self, flags: int) -> Iterator[int]:
-        fd = os.open(f"/proc/self/fd/{self._fd}", flags)  # works after somebody has emptied the cache directory
-        try:
-            yield fd
-        finally:
-            os.close(fd)
+    def _opened(self, flags: int) -> contextlib.AbstractContextManager[int]:
+        return open_fd(f"/proc/self/fd/{self._fd}", flags)  # works after somebody has emptied the cache directory

@@ -15,6 +15,7 @@ import threading
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.local_files import open_fd
 from keelfs.client.blocks.disk.space import shortage
 
 ABANDONED_S: Final = 600.0
@@ -50,9 +51,7 @@ class CopyDirectory:
     def sweep(self, now_s: float) -> None:
         """Remove the directories of dead mounts. Blocks. `now_s`: since the epoch."""
         for other in self.path.parent.glob("[0-9a-f]" * 2 * _NAME_BYTES):  # "copies" may also be a directory of the user
-            with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-                fd = os.open(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-                stack.callback(os.close, fd)
+            with contextlib.suppress(OSError), open_fd(other, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW) as fd:
                 if os.fstat(fd).st_mtime < now_s - ABANDONED_S:
                     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     shutil.rmtree(other)

@@ -14,6 +14,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.local_files import open_fd
+
 HOLDER_SOCKET: Final = "holder.sock"
 SPARE_SOCKET: Final = "spare.sock"
 CONTROL_SOCKET: Final = "control.sock"  # holder.py
@@ -26,9 +28,7 @@ _FUSE_DEVICE: Final = os.makedev(10, 229)
 def listen(path: Path, *, owner: tuple[int, int] | None = None) -> socket.socket:
     """A non-blocking socket at `path`, in place of any file there. Only its `owner` (user, group; by default this process's)
     and root may connect. Raises OSError."""
-    with contextlib.ExitStack() as stack:
-        directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
-        stack.callback(os.close, directory)
+    with open_fd(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW) as directory, contextlib.ExitStack() as stack:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path.name, dir_fd=directory)
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))

@@ -1,4 +1,4 @@
-"""What commands and clients do with files of their own: replace them atomically, lock them, and notice their changes."""
+"""What commands and clients do with files of their own: open them, replace them, lock them, and notice their changes."""
 
 from __future__ import annotations
 
@@ -11,6 +11,16 @@ from pathlib import Path
 from typing import BinaryIO
 
 from keelfs.base.directory_syncs import sync_directory
+
+
+@contextmanager
+def open_fd(path: str | Path, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> Iterator[int]:
+    """Like os.open, for a `with` statement that closes the descriptor."""
+    fd = os.open(path, flags, mode, dir_fd=dir_fd)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
 
 
 @contextmanager
@@ -41,12 +51,9 @@ def create_private(path: Path, data: bytes) -> None:
 @contextmanager
 def locked_directory(path: Path) -> Iterator[int]:
     """Wait for an exclusive lock on a directory, and yield its descriptor. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with open_fd(path, os.O_RDONLY | os.O_DIRECTORY) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         yield fd
-    finally:
-        os.close(fd)
 
 
 def try_lock(fd: int) -> bool:

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import open_fd
 from keelfs.base.part import WHOLE, Part
 from keelfs.client.volume_url import SCHEME
 from keelfs.client.warmup import requests
@@ -161,11 +162,8 @@ def _leads_into(link: Path, target: Path, top: Path) -> bool:
 
 def _followed(path: str | Path, directory: int | None = None) -> tuple[Path, os.stat_result]:
     """Where a path leads. Both results are of one inode, whatever is renamed meanwhile."""
-    fd = os.open(path, os.O_PATH, dir_fd=directory)
-    try:
+    with open_fd(path, os.O_PATH, dir_fd=directory) as fd:
         return Path(os.readlink(f"/proc/self/fd/{fd}")), os.fstat(fd)
-    finally:
-        os.close(fd)
 
 
 def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str, os.stat_result]]:
@@ -186,14 +184,11 @@ def _entries(path: str, identity: tuple[int, int], top: Path) -> list[tuple[str,
 @contextlib.contextmanager
 def _opened(path: str, identity: tuple[int, int], flags: int = os.O_PATH) -> Iterator[int]:
     """Open a path. Raises OSError if it no longer leads to what was found there."""
-    fd = os.open(path, flags)
-    try:
+    with open_fd(path, flags) as fd:
         found = os.fstat(fd)
         if (found.st_dev, found.st_ino) != identity:
             raise OSError(errno.ESTALE, _REASONS[errno.ESTALE])
         yield fd
-    finally:
-        os.close(fd)
 
 
 def run(

@@ -114,16 +114,13 @@ def found(directory: Path, made: NodeSettings) -> Membership:
 
 async def _bring_up_to_date(directory: Path) -> None:
     """Apply the rest of a single server's log to its state, because the cluster begins with the state alone."""
-    store = LayeredStore.open(directory / STATE_NAME, create=False)
-    try:
+    with contextlib.closing(LayeredStore.open(directory / STATE_NAME, create=False)) as store:
         replicator = LocalReplicator(directory, Applier(store, waived=waivers.load(directory)))
         await replicator.start()
         try:
             store.checkpoint()
         finally:
             await replicator.stop()
-    finally:
-        store.close()
 
 
 def _found(directory: Path, made: NodeSettings, index: int, term: int = SINGLE_TERM) -> Membership:
@@ -244,12 +241,9 @@ async def _install(
             advance(len(chunk))
             yield chunk
 
-    store = LayeredStore.open(directory / STATE_NAME)
-    try:
+    with contextlib.closing(LayeredStore.open(directory / STATE_NAME)) as store:
         await Applier(store).install(reader.header.index, reader.header.digest, chunks())
         prepare(store, reader.header)
-    finally:
-        store.close()
 
 
 def open_image(file: Path) -> ImageReader:

@@ -261,11 +261,8 @@ def _in_group(client: AdminClient, name: str, work: Callable[[AdminClient], None
 
 def _copy(client: AdminClient, name: str, old: str) -> None:
     """Copy the objects that the new store lacks. Raises ClientError when the old one lacks them, too."""
-    worker = MirrorCopier(client, pace=Pace(0), before={name: old})
-    try:
+    with closing(MirrorCopier(client, pace=Pace(0), before={name: old})) as worker:
         done = worker.once()
-    finally:
-        worker.close()
     if done.lost:
         raise ClientError(
             f"{len(done.lost)} blocks are missing or damaged in {old}, for example {done.lost[0]}. The volume continues to use "

@@ -13,6 +13,7 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from keelfs.base.local_files import open_fd
 from keelfs.fuseclient.passthrough.backing import KernelRegistrar
 from keelfs.fuseclient.passthrough.broker import Broker
 from keelfs.fuseclient.takeover import descriptors
@@ -62,9 +63,7 @@ class StateDir:
         return True
 
     def is_leaving(self, pod: str) -> bool:
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            file = os.open(self.path / LEAVING, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
-            stack.callback(os.close, file)
+        with contextlib.suppress(OSError), open_fd(self.path / LEAVING, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK) as file:
             return pod.encode() in os.pread(file, _LEAVING_BYTES, max(0, os.fstat(file).st_size - _LEAVING_BYTES)).split()
         return False
 

@@ -9,6 +9,7 @@ import os
 import struct
 from typing import Final
 
+from keelfs.base.local_files import open_fd
 from keelfs.client.blocks.disk.files import OPEN_FLAGS
 from keelfs.client.blocks.disk.policy import Past
 
@@ -28,23 +29,19 @@ class ReadHistory:
     def past(self, name: str) -> Past:
         hashed, offset = self._place(name)
         with contextlib.suppress(OSError, struct.error):
-            fd = os.open(self._path, os.O_RDONLY | OPEN_FLAGS)
-            try:
+            with open_fd(self._path, os.O_RDONLY | OPEN_FLAGS) as fd:
                 found, *times = _SLOT.unpack(os.pread(fd, _SLOT.size, offset))
-            finally:
-                os.close(fd)
             if found == hashed:
                 return Past(*times)
         return Past()
 
     def note(self, name: str, past: Past) -> None:
         hashed, offset = self._place(name)
-        with contextlib.suppress(OSError, struct.error):
-            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | OPEN_FLAGS, 0o600)
-            try:
-                os.pwrite(fd, _SLOT.pack(hashed, *past), offset)
-            finally:
-                os.close(fd)
+        with (
+            contextlib.suppress(OSError, struct.error),
+            open_fd(self._path, os.O_WRONLY | os.O_CREAT | OPEN_FLAGS, 0o600) as fd,
+        ):
+            os.pwrite(fd, _SLOT.pack(hashed, *past), offset)
 
     def _place(self, name: str) -> tuple[int, int]:
         hashed = int.from_bytes(hashlib.blake2b(os.fsencode(name), digest_size=8).digest())
