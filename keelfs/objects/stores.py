@@ -1,10 +1,11 @@
-"""Opens object stores by URL. Has the table of supported kinds."""
+"""Opens object stores by URL."""
 
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote, urlsplit
 
 from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
@@ -17,35 +18,24 @@ if TYPE_CHECKING:
     from keelfs.objects.object_store import Keys, ObjectStore
 
 
-def _open_file(url: str, create: bool, keys: Keys) -> ObjectStore:
-    from keelfs.objects.local_dir import LocalDir
-
-    parts = urlsplit(url)
-    if parts.netloc or parts.query or not parts.path.startswith("/"):
-        raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")
-    return LocalDir(Path(unquote(parts.path)), create=create)
-
-
-def _open_bucket(url: str, create: bool, keys: Keys) -> ObjectStore:
-    from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
-
-    return CloudStore(BucketUrl.of(url), keys=keys)
-
-
-_KINDS: Final[dict[str, Callable[[str, bool, Keys], ObjectStore]]] = {"file": _open_file, **dict.fromkeys(CLOUDS, _open_bucket)}
-
-
 def open_store(url: str, *, create: bool = True, keys: Keys = ()) -> ObjectStore:
     """Open the store at `url`. A missing directory is created, unless `create` is false. Raises ObjectStoreError."""
-    scheme = urlsplit(url).scheme
-    opener = _KINDS.get(scheme)
-    if opener is None:
-        known = ", ".join(f"{kind}://" for kind in _KINDS)
-        hint = f"this one starts with {scheme or 'nothing'}"
-        if url and not scheme:
+    parts = urlsplit(url)
+    if parts.scheme in CLOUDS:
+        from keelfs.objects.cloud.store import CloudStore  # here: its libraries take a tenth of a second
+
+        return CloudStore(BucketUrl.of(url), keys=keys)
+    if parts.scheme != "file":
+        known = ", ".join(f"{kind}://" for kind in ("file", *CLOUDS))
+        hint = f"this one starts with {parts.scheme or 'nothing'}"
+        if url and not parts.scheme:
             hint = f"for the directory {url}, write file://{quote(os.path.abspath(url))}"
         raise StoreUrlError(f"a store's URL starts with one of {known}; {hint}")
-    return opener(url, create, keys)
+    if parts.netloc or parts.query or not parts.path.startswith("/"):
+        raise StoreUrlError("a directory as a store is file:///ABSOLUTE/PATH")
+    from keelfs.objects.local_dir import LocalDir
+
+    return LocalDir(Path(unquote(parts.path)), create=create)
 
 
 def make_store(url: str) -> bool:
@@ -55,11 +45,8 @@ def make_store(url: str) -> bool:
         is_missing = not os.path.lexists(path)
         open_store(url).close()
         return is_missing
-    store = open_store(url)
-    try:
+    with closing(open_store(url)) as store:
         return isinstance(store, Container) and store.make()
-    finally:
-        store.close()
 
 
 def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str = "", previous: str = "") -> ObjectStore:
