@@ -14,7 +14,7 @@ import typer
 from keelfs.admin.volume.trash_view import MoveOutcome, Removed, TrashView, WholeTrash
 from keelfs.admin_client import AdminClient, asked
 from keelfs.base.console import counted, emit_json, emit_table, say, size_text
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, JsonOption
@@ -74,14 +74,10 @@ def _is_trash_directory(path: bytes) -> bool:
 
 
 def _wait_until_gone(client: AdminClient, volume: str, ino: int) -> None:
-    while True:
-        try:
+    with ignoring(errno.ENOENT, of=ClientError):
+        while True:
             client.inode_info(volume, ino=ino)
-        except ClientError as error:
-            if error.errno == errno.ENOENT:
-                return
-            raise
-        time.sleep(_POLL_S)
+            time.sleep(_POLL_S)
 
 
 def list_removed(
