@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keelfs.admin.node.image_download import DownloadedImage, download, inspect
+from keelfs.admin.node.image_download import download
 from keelfs.base.errors import ClientError
 from keelfs.protos.admin_pb2 import ImagePiece
 from keelfs.raft.image.file import ImageHeader, write
@@ -42,18 +42,15 @@ def test_it_comes_as_it_was_sent(tmp_path: Path, data: bytes) -> None:
     saving, downloading, checking = told.values()
     assert (saving, checking) == ([(0, 900), (500, 900)], [(1000, len(data)), (3, len(data))])
     assert (tmp_path / "f").read_bytes() == data
-    assert saved == DownloadedImage(7, len(data), data[-32:].hex()) == inspect(tmp_path / "f")
+    assert saved == len(data)
     assert sum(count for count, _ in downloading) == len(data)
     assert {size for _, size in downloading} == {len(data)}
     assert (tmp_path / "f").stat().st_mode & 0o777 == 0o600
 
 
-def test_what_is_there_is_kept_unless_told(tmp_path: Path, data: bytes) -> None:
-    (tmp_path / "f").write_bytes(b"precious")
-    with pytest.raises(ClientError, match="exists"):
-        download(pieces(data), tmp_path / "f")
-    assert (tmp_path / "f").read_bytes() == b"precious"
-    download(pieces(data), tmp_path / "f", replace=True)
+def test_what_an_interrupted_command_has_left_is_replaced(tmp_path: Path, data: bytes) -> None:
+    (tmp_path / "f").write_bytes(b"old")
+    download(pieces(data), tmp_path / "f")
     assert (tmp_path / "f").read_bytes() == data
 
 
@@ -75,7 +72,7 @@ def test_nothing_is_left_of_one_that_is_not_whole(tmp_path: Path, data: bytes, w
     if old is not None:
         (tmp_path / "f").write_bytes(old)
     with pytest.raises(ClientError, match=says):
-        download(sent, tmp_path / "f", replace=True)
+        download(sent, tmp_path / "f")
     assert [path.name for path in tmp_path.iterdir()] == (["f"] if old is not None else [])
     assert old is None or (tmp_path / "f").read_bytes() == old
 
@@ -86,6 +83,5 @@ def test_where_nothing_can_be_written(tmp_path: Path, data: bytes) -> None:
 
 
 def test_what_is_no_image(tmp_path: Path) -> None:
-    (tmp_path / "f").write_bytes(b"something else" * 100)
     with pytest.raises(ClientError, match="damaged"):
-        inspect(tmp_path / "f")
+        download(pieces(b"something else" * 100), tmp_path / "f")

@@ -115,7 +115,7 @@ class LiveCluster:
     def _copy(self, directory: Path, progress: Progress) -> int:
         """Download a state image and unpack it into the directory. Returns the index of the state."""
         file = directory / "image"
-        size = download(self._client.save_image(), file, progress=progress).size
+        size = download(self._client.save_image(), file, progress=progress)
         with progress("unpacking the metadata") as advance:
             index = install_image(file, directory, lambda count: advance(count, size))
         file.unlink()

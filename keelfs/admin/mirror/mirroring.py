@@ -179,7 +179,7 @@ def _create(source: AdminClient, data: Path, made: NodeSettings, connect: Connec
 
     file = data.with_name(f".{data.name}.image")
     try:
-        download(source.save_image(), file, replace=True, progress=progress)
+        download(source.save_image(), file, progress=progress)
         return node_directory.restore(file, data, made, prepare=become_mirror).index
     finally:
         file.unlink(missing_ok=True)

@@ -5,9 +5,7 @@ A file with the final name is complete, durable and intact. Only its owner can r
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable
 from itertools import groupby
 from pathlib import Path
 
@@ -19,23 +17,8 @@ from keelfs.protos import admin_pb2
 from keelfs.raft.image.file import FILE_MAX, ImageDamaged
 
 
-@dataclass(frozen=True, slots=True)
-class DownloadedImage:
-    index: int
-    size: int
-    checksum: str  # hexadecimal
-
-
-def download(
-    pieces: Iterable[admin_pb2.ImagePiece],
-    target: Path,
-    *,
-    replace: bool = False,
-    progress: Progress = silent,
-) -> DownloadedImage:
-    """Write the pieces to `target`. `progress` counts bytes. Raises ClientError."""
-    if os.path.lexists(target) and not replace:
-        raise ClientError(f"{target} exists; give --force to replace it, or another name")
+def download(pieces: Iterable[admin_pb2.ImagePiece], target: Path, *, progress: Progress = silent) -> int:
+    """Write the pieces to `target`, replacing it, and return the size. `progress` counts bytes. Raises ClientError."""
     with failing_as(f"cannot write {target}"), drafting(target) as file:
         got = size = 0
         for has_data, group in groupby(pieces, lambda piece: bool(piece.data)):
@@ -49,18 +32,12 @@ def download(
         if got != size or not size:
             raise ClientError(f"the state image ended after {got} of {size} bytes; try again")
         file.flush()
-        with progress("checking the download") as advance:
-            return inspect(Path(file.name), lambda count: advance(count, size))
-
-
-def inspect(file: Path, advance: Callable[[int], None] = lambda size: None) -> DownloadedImage:
-    """Read and verify the whole file. Raises ClientError."""
-    with open_image(file) as reader:
-        try:
-            for chunk in reader.chunks():
-                advance(len(chunk))
-        except ImageDamaged as error:
-            raise ClientError(f"the state image is damaged: {error}; try again") from error
-        except OSError as error:
-            raise ClientError(f"cannot read {file}: {error.strerror}") from error
-        return DownloadedImage(reader.header.index, reader.size, reader.checksum.hex())
+        with progress("checking the download") as advance, open_image(Path(file.name)) as reader:
+            try:
+                for chunk in reader.chunks():
+                    advance(len(chunk), size)
+            except ImageDamaged as error:
+                raise ClientError(f"the state image is damaged: {error}; try again") from error
+            except OSError as error:
+                raise ClientError(f"cannot read {target}: {error.strerror}") from error
+    return size
