@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 import re
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import dropwhile, islice, pairwise, starmap, takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple, Protocol
@@ -155,11 +155,6 @@ class Keys(NamedTuple):
 Tally = tuple[str, int, int, str, float]
 
 
-class Metadata(Protocol):
-    def __call__(self) -> Needed:
-        """Read the metadata consistently, as of a moment after the call. Raises an error if any part is missing."""
-
-
 UNKNOWN_SHOWN: Final = 20
 
 
@@ -226,9 +221,12 @@ def _judged(store: ObjectStore, volume: str, needed: Needed, part: Keys) -> Iter
             yield info, ObjectKind.LEAKED
 
 
-def remove(store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Metadata) -> Iterator[ObjectCount]:
-    """Remove the objects that `find` reported as leaked, in batches. Yields the total so far. The metadata is read again first,
-    and objects that it needs after all stay: that would be a bug, but must not lose data. Raises the same as `find`."""
+def remove(
+    store: ObjectStore, volume: str, leaked: Iterable[ObjectInfo], metadata: Callable[[], Needed]
+) -> Iterator[ObjectCount]:
+    """Remove the objects that were found to be leaked, in batches. Yields the total so far. `metadata` must read all metadata
+    again, consistently and as of a moment after the call, or raise. Objects that it needs after all stay: that would be a bug,
+    but must not lose data. Raises ObjectStoreError."""
     needed, shared = metadata(), sharing.last_shared(store, volume)
     confirmed = (info for info in leaked if _is_leaked(volume, info.key, needed, shared))
     gone = ObjectCount()

@@ -50,21 +50,17 @@ class UnderlyingStore:
     def __init__(self, url: str, opener: Callable[[], ObjectStore]) -> None:
         self.url = url
         self._opener = opener
-        self._opened: ObjectStore | None = None
+        self.opened: ObjectStore | None = None
         self._lock = threading.Lock()
         self.avoid_until_s = 0.0
 
     def store(self) -> ObjectStore:
         """The store, opened at its first use. Raises ObjectStoreError."""
-        if self._opened is None:
+        if self.opened is None:
             with self._lock:
-                if self._opened is None:
-                    self._opened = self._opener()
-        return self._opened
-
-    @property
-    def opened(self) -> ObjectStore | None:
-        return self._opened
+                if self.opened is None:
+                    self.opened = self._opener()
+        return self.opened
 
 
 class TieredStore:

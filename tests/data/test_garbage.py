@@ -27,7 +27,11 @@ NOW_S = 10_000.0
 
 
 def classified(
-    store: ObjectStore, volume: str, metadata: garbage.Metadata, older_than_s: float, now_s: Callable[[], float] = time.time
+    store: ObjectStore,
+    volume: str,
+    metadata: Callable[[], garbage.Needed],
+    older_than_s: float,
+    now_s: Callable[[], float] = time.time,
 ) -> garbage.GarbageReport:
     """Classify all objects of the volume. Raises ObjectStoreError, and any error of `metadata`; there is no result then."""
     return garbage.added_up(garbage.survey(store, volume, metadata(), now_s() - older_than_s, garbage.Keys()), [])

@@ -9,7 +9,7 @@ import contextlib
 import json
 import os
 import sys
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from google.protobuf.message import DecodeError
 
@@ -27,11 +27,6 @@ if TYPE_CHECKING:
     from keelfs.protos.dump_frames import Frame
 
 STDIO: Final = "-"
-
-
-class Readable(Protocol):
-    def read(self, count: int, /) -> bytes:
-        """Read `count` bytes, fewer at the end."""
 
 
 def write(pieces: Iterable[bytes], target: Path, *, replace: bool, advance: Callable[[int, int], None]) -> None:
@@ -60,7 +55,7 @@ def opened(name: str) -> Iterator[BinaryIO]:
         yield file
 
 
-def checked(file: Readable, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
+def checked(file: BinaryIO, name: str, advance: Callable[[int], None] = lambda size: None) -> Iterator[Frame]:
     """The frames of a dump, verified. Raises ClientError."""
 
     def read(count: int) -> bytes:

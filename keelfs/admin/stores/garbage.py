@@ -46,7 +46,7 @@ def needed(pieces: Iterable[admin_pb2.SlicesInUsePiece]) -> Needed:
 def find(
     url: str, prefix: str, metadata: Needed, before_s: float, processes: Processes, file: IO[str], steps: SavedSteps = UNSAVED
 ) -> GarbageReport:
-    """Run garbage.find on the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
+    """Classify the objects of the store at `url`, which this process must not have used yet. The empty `file` gets the leaked
     objects. Each range of keys is a step. Its result stays true, because a leaked object is never needed again. Raises
     ClientError, OSError."""
 

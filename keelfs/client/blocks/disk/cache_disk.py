@@ -68,7 +68,6 @@ class CacheDisk:
         self.health = DiskHealth()
         self.usage = CacheUsage(str(directory), limit_bytes, owner, self.health, now_ns)
         self.space = CacheSpace(str(directory), free_share, self.usage, self.health, now_ns)
-        self.dropped = 0
         self._now_ns = now_ns
         self._grain_ns = policy.grain_ns(limit_bytes)
         self._warmed: OrderedDict[str, bool] = OrderedDict()  # absent objects that a user has asked for
@@ -188,7 +187,6 @@ class CacheDisk:
 
     def drop(self, key: str) -> None:
         """Remove a damaged file."""
-        self.dropped += 1
         _log.warning("a cached block is damaged; reading it from the store", path=f"{self._root}/{key}")
         if not key.endswith(UNVERIFIED):  # or any member could have the disk taken out
             self.health.blame(DAMAGE, "many of its files are damaged")
