@@ -13,7 +13,7 @@ import json
 import os
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from keelfs.client.session.node_note import NodeNote
 from keelfs.config.runtime_dir import runtime_dir
@@ -92,30 +92,21 @@ class MountRecord:
 
     def cache_dirs(self) -> dict[Path, float]:
         """The directories of the mount's block cache, which need not exist, each with the share of its disk that stays free."""
-        try:
-            found = json.loads(self._path.read_text())
-            return dict.fromkeys(map(Path, found["cache_dirs"]), float(found["cache_free"]))
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
-            return {}
+        found = self._read()
+        return {Path(name): found["cache_free"] for name in found.get("cache_dirs", ())}
 
     def state_dir(self) -> Path | None:
         """The state directory of a mount that has a holder."""
-        try:
-            return Path(json.loads(self._path.read_text())["state_dir"])
-        except (OSError, ValueError, KeyError, TypeError):
-            return None
+        return Path(name) if (name := self._read().get("state_dir")) else None
 
     def credentials(self) -> dict[str, str]:
         """The files with which the running mount connects, by the names of their settings."""
-        try:
-            return dict(json.loads(self._path.read_text())["credentials"]) if self.pid() is not None else {}
-        except (OSError, ValueError, KeyError, TypeError):
-            return {}
+        return dict(self._read().get("credentials", {})) if self.pid() is not None else {}
 
     def pid(self) -> int | None:
         """The process that serves the mountpoint, if the record is valid."""
         try:
-            found = json.loads(self._path.read_text())
+            found = self._read()
             pid = int(found["pid"])
             return pid if _started(pid) == found["started"] else None
         except (OSError, ValueError, KeyError, TypeError):
@@ -127,13 +118,17 @@ class MountRecord:
 
     def is_left_by(self, pid: int) -> bool:
         """Whether this process has ended without removing its record: it was killed, or could not store everything."""
-        try:
-            return bool(json.loads(self._path.read_text())["pid"] == pid) and self.pid() is None
-        except (OSError, ValueError, KeyError, TypeError):
-            return False
+        return self._read().get("pid") == pid and self.pid() is None
 
     def remove(self) -> None:
         """Remove the record, because this process no longer serves the mountpoint."""
         if self.pid() == os.getpid():
             with contextlib.suppress(OSError):
                 self._path.unlink()
+
+    def _read(self) -> dict[str, Any]:
+        """The record, which is empty if its file is missing or incomplete."""
+        try:
+            return dict(json.loads(self._path.read_text()))
+        except (OSError, ValueError, TypeError):
+            return {}
