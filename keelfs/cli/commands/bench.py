@@ -67,35 +67,29 @@ def measure(plan: BenchPlan, advance: Callable[[], None]) -> list[Measurement]:
 
 def _write_big(path: Path, plan: BenchPlan) -> Measurement:
     piece = os.urandom(_PIECE)
-    times = []
     started = time.perf_counter()
     with open(path, "wb", buffering=0) as file:
-        for _ in range(max(1, plan.big_bytes // _PIECE)):
-            before = time.perf_counter()
-            file.write(piece)
-            times.append(time.perf_counter() - before)
+        times = [_timed(file.write, piece) for _ in range(max(1, plan.big_bytes // _PIECE))]
         os.fsync(file.fileno())
-    return Measurement("big file: write + fsync", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
+    return _measured("big file: write + fsync", "MiB/s", times, started)
 
 
 def _read_big(path: Path, plan: BenchPlan) -> Measurement:
-    times = []
     started = time.perf_counter()
-    with open(path, "rb", buffering=0) as file:
-        while True:
-            before = time.perf_counter()
-            if not file.read(_PIECE):
-                break
-            times.append(time.perf_counter() - before)
-    return Measurement("big file: read", _mib(plan) / (time.perf_counter() - started), "MiB/s", _p50(times))
+    with open(path, "rb") as file:  # buffered, so that no read is short
+        times = [_timed(file.read, _PIECE) for _ in range(max(1, plan.big_bytes // _PIECE))]
+    return _measured("big file: read", "MiB/s", times, started)
 
 
-def _mib(plan: BenchPlan) -> float:
-    return max(1, plan.big_bytes // _PIECE)
+def _timed(call: Callable[..., object], *arguments: object) -> float:
+    before = time.perf_counter()
+    call(*arguments)
+    return time.perf_counter() - before
 
 
-def _p50(times: list[float]) -> float:
-    return statistics.median(times) * 1000 if times else 0.0
+def _measured(what: str, unit: str, times: list[float], started: float) -> Measurement:
+    """The rate of the calls since `started`. Each has moved one MiB, or is one operation."""
+    return Measurement(what, len(times) / (time.perf_counter() - started), unit, statistics.median(times) * 1000)
 
 
 def _create(path: Path, size: int) -> None:
@@ -133,17 +127,12 @@ def _small(what: str, call: Callable[[Path, int], None], folder: Path, plan: Ben
     def work(thread: int) -> list[float]:
         mine = folder / f"t{thread}"
         mine.mkdir(exist_ok=True)
-        times = []
-        for number in range(plan.files):
-            before = time.perf_counter()
-            call(mine / f"{number}.dat", plan.small_bytes)
-            times.append(time.perf_counter() - before)
-        return times
+        return [_timed(call, mine / f"{number}.dat", plan.small_bytes) for number in range(plan.files)]
 
     started = time.perf_counter()
     with ThreadPoolExecutor(plan.threads) as pool:
         times = [t for one in pool.map(work, range(plan.threads)) for t in one]
-    return Measurement(f"{what} ({plan.threads} threads)", len(times) / (time.perf_counter() - started), "ops/s", _p50(times))
+    return _measured(f"{what} ({plan.threads} threads)", "ops/s", times, started)
 
 
 def bench(
