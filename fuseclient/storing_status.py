@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from keelfs.base.errors import FsError
 from keelfs.base.local_socket import listening
-from keelfs.base.tasks import result_of
+from keelfs.base.tasks import BackgroundTasks, result_of
 
 if TYPE_CHECKING:
     from keelfs.client.junctions.volumes import AttachedVolumes, VolumeClient
@@ -38,13 +39,16 @@ class StoringStatus:
     def __init__(self, top: VolumeClient) -> None:
         self.attached: AttachedVolumes | None = None
         self._top = top
+        self._storing = BackgroundTasks(awaited=True)  # a flush outlasts the connection that has asked for it
 
-    def serving(self, path: Path | None) -> AbstractAsyncContextManager[None]:
+    @asynccontextmanager
+    async def serving(self, path: Path | None) -> AsyncIterator[None]:
         """Serve the status at `path`, if there is one."""
-        return listening(path, self._answer, "`keelfs umount` cannot see what is stored")
+        async with self._storing, listening(path, self._answer, "`keelfs umount` cannot see what is stored"):
+            yield
 
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        storing = asyncio.ensure_future(self._store())
+        storing = self._storing.start(self._store())
         done = False
         while not done:
             done = bool((await asyncio.wait({storing}, timeout=INTERVAL_S))[0])

@@ -90,6 +90,7 @@ class RecordedVolume(VolumeLog):
         has_loss = self._recovered is None and self.records.changes.loss_slot is not None
         if self._session is not None:
             await self._session.meta.close()
+        self.records.writes.storing.cancel()
         self._ended(has_loss)
 
     # --- leaving

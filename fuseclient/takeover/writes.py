@@ -11,7 +11,6 @@ On an encrypted volume, each worker encrypts the data with a key of its own, whi
 
 from __future__ import annotations
 
-import asyncio
 import errno
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sized
@@ -19,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from keelfs.base.errors import FsError
+from keelfs.base.tasks import BackgroundTasks
 from keelfs.fuseclient.takeover import kinds
 from keelfs.fuseclient.takeover.requests import CURRENT, WRITTEN, RecordedRequests
 from keelfs.fuseclient.takeover.slots import Section, SlotRecord
@@ -62,6 +62,7 @@ class RecordedWrites:
     def __init__(self, slots: Section, requests: RecordedRequests, space: WriteSpace) -> None:
         self.slots = slots
         self.store: Callable[[], Coroutine[None, None, object]] | None = None
+        self.storing = BackgroundTasks()  # at most one call of `store`
         self.version_of: Callable[[int], int] = lambda ino: 0
         self.files: set[FileWrites] = set()  # those with records
         self.inherited: dict[int, FileWrites] = {}  # by inode: writes of earlier workers that are not written again yet
@@ -74,7 +75,6 @@ class RecordedWrites:
         self._requests = requests
         self._space = space
         self._fresh_bytes = 0  # since `store` was last called; data that cannot be stored must not cause a flush per write
-        self._storing: asyncio.Task[object] | None = None
 
     def load(self, record: SlotRecord) -> None:
         ino, offset, unique, mtime_ns, version, append, kill_priv = kinds.WRITE_HEAD.unpack_from(record.head)
@@ -123,12 +123,12 @@ class RecordedWrites:
         space = self._space
         space.used += size + _EXTRA_BYTES
         self._fresh_bytes += size + _EXTRA_BYTES
-        if self._storing is not None and not self._storing.done():
-            return _ended(self._storing) if size and space.used > space.limit else None
+        if self.storing.is_busy:
+            return self.storing.wait() if size and space.used > space.limit else None
         # Each volume has an equal share.
         if 2 * min(space.used, self._fresh_bytes * (1 + len(space.attached))) > space.limit and self.store is not None:
             self._fresh_bytes = 0
-            self._storing = asyncio.get_running_loop().create_task(self.store())
+            self.storing.start(self.store())
         return None
 
     def drop(self, write: RecordedWrite) -> None:
@@ -201,7 +201,3 @@ class FileWrites:
         """Forget a write, whose record another FileWrites has taken."""
         self._queues[oldest.append].popleft()
         self.committed(0, append=False)
-
-
-async def _ended(task: asyncio.Task[object]) -> None:
-    await asyncio.wait([task])

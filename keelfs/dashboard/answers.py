@@ -18,6 +18,7 @@ from keelfs.admin.node.all_groups import Gathered
 from keelfs.base.bounded import BoundedMap
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
@@ -98,6 +99,7 @@ class AnswerCache:
         self._kept: BoundedMap[Hashable, _Kept] = BoundedMap(_KEPT_MAX)
         self._paces = {scans: CostLimiter(clock) for scans in (False, True)}
         self._turns: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(2))
+        self._calls = BackgroundTasks(awaited=True)  # they outlast their requests, and their entries in `_kept`
         self._pending: Counter[str] = Counter()
         self._threads = {scans: ThreadPoolExecutor(_THREADS, "ask") for scans in (False, True)}
 
@@ -110,7 +112,7 @@ class AnswerCache:
         kept = self._entry((line, question, arguments))
         if kept.call is None and self._clock() >= kept.fresh_until_s and self._pending[line.name] < PENDING_MAX:
             self._pending[line.name] += 1
-            kept.call = asyncio.create_task(self._refresh(kept, line, question, arguments))
+            kept.call = self._calls.start(self._refresh(kept, line, question, arguments))
         if (call := kept.call) is not None:
             has_answer = kept.error is not None or self._clock() < kept.stale_from_s
             if (await asyncio.wait([call], timeout=_WAIT_WITH_ANSWER_S if has_answer else _WAIT_S))[0]:
