@@ -145,14 +145,6 @@ class Seekable(Protocol):
 
 
 @runtime_checkable
-class Container(Protocol):
-    """Optional interface of stores in a container that must be created first, such as a bucket."""
-
-    def make(self) -> bool:
-        """Create the container if it is missing and the credentials allow it. Returns whether it was created."""
-
-
-@runtime_checkable
 class SecondCopies(Protocol):
     """Optional interface of stores that have two copies of their objects."""
 

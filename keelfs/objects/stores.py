@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote, unquote, urlsplit
 
 from keelfs.objects.cloud.bucket import CLOUDS, BucketUrl
-from keelfs.objects.object_store import Container, StoreUrlError
+from keelfs.objects.object_store import StoreUrlError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -45,8 +45,10 @@ def make_store(url: str) -> bool:
         is_missing = not os.path.lexists(path)
         open_store(url).close()
         return is_missing
+    from keelfs.objects.cloud.store import CloudStore
+
     with closing(open_store(url)) as store:
-        return isinstance(store, Container) and store.make()
+        return isinstance(store, CloudStore) and store.make()
 
 
 def open_volume(store: str, block_of: Callable[[str], BlockId], *, mirror: str = "", previous: str = "") -> ObjectStore:

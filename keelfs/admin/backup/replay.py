@@ -119,7 +119,7 @@ def _created_ns(archive: Archive, base: Base) -> float:
 
 class ArchiveReplay:
     """A Raft group's state in `directory`/state. `wall_ns`: the time of day of its last change, or else that of its base.
-    `about`: the base. `intact_at`: the last index that is as in the cluster. Methods raise ClientError and ObjectStoreError.
+    `intact_at`: the last index that is as in the cluster. Methods raise ClientError and ObjectStoreError.
     Must be closed."""
 
     def __init__(self, archive: Archive, target: RecoveryTarget, directory: Path, progress: Progress) -> None:
@@ -128,7 +128,6 @@ class ArchiveReplay:
         self._directory = directory
         self._progress = progress
         self._base = Base(target.group, "", 0, "")
-        self.about = changelog_pb2.ArchivedBase()
         self.wall_ns = self.intact_at = 0
         self._digest = b""  # what the cluster had after the last record
         with explained(directory):
@@ -171,7 +170,7 @@ class ArchiveReplay:
                     yield chunk
 
             asyncio.run(self._applier.install(base.at, about.digest, chunks()))
-        self._base, self.about, self.wall_ns, self._digest = base, about, about.created_ns, about.digest
+        self._base, self.wall_ns, self._digest = base, about.created_ns, about.digest
         self.intact_at = base.at
 
     def advance(self, on_record: Callable[[], None] = lambda: None) -> None:

@@ -35,7 +35,7 @@ _SHA256_HEADER: Final = {**_SHA256, "checksum_algorithm": "sha256"}  # an object
 
 
 class CloudStore:
-    """An ObjectStore and a Container. Thread-safe. `keys` replace the credentials of this process."""
+    """An ObjectStore in a bucket. Thread-safe. `keys` replace the credentials of this process."""
 
     def __init__(self, bucket: BucketUrl, *, keys: Keys = ()) -> None:
         self.bucket = bucket
@@ -111,7 +111,7 @@ class CloudStore:
         probe(self, reading)
 
     def make(self) -> bool:
-        """Create the bucket if it is missing (see Container). Credentials that may use it but not look at it will do."""
+        """Create the bucket, and return whether it was missing. Credentials that may use it but not look at it will do."""
         name, connection = self.bucket.bucket, self.connection
         look, _ = connection.login()[0].creation()
         if connection.ask(look, f"look at the bucket {name}", expected=range(300, 408)).status != 404:
