@@ -99,10 +99,8 @@ class Client:
         name = f"{socket.gethostname()}: Python (process {os.getpid()})"
         timeouts = Timeouts(full_s=0.0, close_s=1.0)
         meta = await MetaClient.connect(url, name, access=self.config.access, timeouts=timeouts)
-        try:
+        async with meta:
             yield meta
-        finally:
-            await meta.close()
 
     @property
     def is_read_only(self) -> bool:

@@ -228,10 +228,8 @@ def _serve(config: ServerConfig, ready: ReadyPipe, metrics: str) -> int:
         if config.group != 1 or not groups.has_further:
             ready.tell()
 
-    try:
+    with contextlib.closing(groups):
         return serve(replace(config, buckets=BucketKeys(settings().key_source())), serving, beside)
-    finally:
-        groups.close()
 
 
 def configured(data: Path, given: dict[str, str], insecure: bool | None) -> ServerConfig:

@@ -54,10 +54,8 @@ def with_snapshots(target: str, doing: str, work: Callable[[Snapshots], Awaitabl
 
     async def run() -> T:
         meta, top = await attach_nearest(replace(url, subdir=path), settings_for(target).access(url.addresses), "snapshot")
-        try:
+        async with meta:
             return await work(Snapshots(meta, own_cred(), b"/" + path, meta.root if top == path else 0))
-        finally:
-            await meta.close()
 
     with explained(target, doing):
         return asyncio.run(run())

@@ -57,9 +57,7 @@ async def _restore(target: str, name: str, files: list[str], to: str | None, cre
     path, place = path.strip(b"/"), place.strip(b"/")
     common = replace(url, subdir=os.path.commonpath([path, place]))  # a grant may allow no more
     meta, top = await attach_nearest(common, settings_for(target).access(url.addresses), "snapshot restore")
-    try:
+    async with meta:
         below = None if to is None else place[len(top) :]
         wanted = FileRestoreOptions(top, path[len(top) :], os.fsencode(name), [*map(os.fsencode, files)], below)
         return await snapshot_restore.restore(meta, cred, wanted)
-    finally:
-        await meta.close()

@@ -165,6 +165,12 @@ class MetaClient:
         """End the session. Requests that stay unanswered for `close_s` fail with EIO."""
         await self.connector.close()
 
+    async def __aenter__(self) -> None:
+        pass
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     @property
     def root(self) -> int:
         return self.attachment.root

@@ -216,13 +216,11 @@ async def opened(secret: Secret, volume: str, top: str) -> AsyncIterator[Control
         if session is None:
             yield None
             return
-        try:
+        async with session:
             if session.terms.restricts:
                 why = "the controller needs a read-write grant without --as and --users; change it with `keelfs grant add`"
                 raise CsiError(StatusCode.PERMISSION_DENIED, why)
             yield ControllerTree(session, admin)
-        finally:
-            await session.close()
 
 
 async def _attached(secret: Secret, volume: str, top: str, access: ConnectionSecurity) -> MetaClient | None:

@@ -82,7 +82,7 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
         # An ordinary attach may recall a lease, or replace the session of a mount that is cut off. A diagnosis must not.
         options=meta_pb2.Attach(diagnostic=True, consistency=meta_pb2.LOCAL),  # LOCAL: a mirror need not ask its source
     )
-    try:
+    async with meta:
         await asyncio.sleep(0)  # the client begins to serve its stream; otherwise `close` would leave the session open
         signed: tuple[str, ...] | facts.Unknown = ()
         if (source := UrlSource(meta, time.monotonic)).is_used:
@@ -92,8 +92,6 @@ async def _visit(remote: Remote, url: VolumeUrl, limit_s: float) -> _Attached:
             except ObjectStoreError as error:
                 signed = facts.Unknown(f"the leader signs no URLs: {error}", failed=True)
         return _Attached(meta.settings, meta.terms, meta.attachment.cluster, signed)
-    finally:
-        await meta.close()
 
 
 def _observe_stores(probes: Probes, volume: str, attached: _Attached, *, writes: bool, keys: bool) -> None:
