@@ -4,6 +4,8 @@ handled."""
 from __future__ import annotations
 
 import errno as _errno
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from keelfs.base.exit_codes import ExitCode
 
@@ -37,6 +39,29 @@ class ClientError(Exception):
         super().__init__(message)
         self.exit_code = exit_code
         self.errno = errno
+
+
+class ignoring:
+    """Suppresses an error with one of these numbers. `of`: its class."""
+
+    def __init__(self, *numbers: int, of: type[FsError | ClientError | OSError] = FsError) -> None:
+        self._numbers = numbers
+        self._class = of
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, self._class) and error.errno in self._numbers
+
+
+@contextmanager
+def failing_as(what: str, error_class: Callable[[str], ClientError] = ClientError) -> Iterator[None]:
+    """Turn an OSError into an error that says `what` failed, and why: "cannot read FILE: Permission denied"."""
+    try:
+        yield
+    except OSError as error:
+        raise error_class(f"{what}: {error.strerror}") from error
 
 
 def abridged(message: str, limit: int) -> str:

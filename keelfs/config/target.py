@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.mount_table import mount_lines, unescape
 from keelfs.client.volume_url import SCHEME, Address, VolumeUrl, parse_address
@@ -76,6 +76,11 @@ def is_path(target: str) -> bool:
     if "/" in target or target in (os.curdir, os.pardir) or os.path.lexists(target):
         return True
     return any(one.mountpoint.name == target and one.mountpoint == Path(target).absolute() for one in keelfs_mounts())
+
+
+def names_volume(target: str) -> bool:
+    """Whether a target names a volume or a place in one, and not only a server."""
+    return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
 
 
 def settings_for(target: str) -> Settings:
@@ -153,12 +158,9 @@ def entered(mount: MountTableEntry, path: Path) -> MountTableEntry:
 
 def _attribute(fd: int, name: bytes) -> bytes:
     """The value of an extended attribute; empty if it is missing."""
-    try:
+    with ignoring(errno.ENODATA, errno.EOPNOTSUPP, of=OSError):
         return os.getxattr(f"/proc/self/fd/{fd}", name)
-    except OSError as error:
-        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
-            raise
-        return b""
+    return b""
 
 
 def refuse_link(path: Path, found: os.stat_result) -> None:

@@ -24,6 +24,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509 import Certificate
 
+from keelfs.base.errors import failing_as
+from keelfs.base.local_files import fingerprint
 from keelfs.base.log import get_logger
 from keelfs.tls import verified
 from keelfs.tls.certificates import (
@@ -213,21 +215,13 @@ class Contexts:
         )
 
     def _signature(self) -> tuple[tuple[int, int, int] | None, ...]:
-        return tuple(_identity(path) for path in (self._files.ca, self._files.cert, self._files.key))
+        return tuple(fingerprint(path) for path in (self._files.ca, self._files.cert, self._files.key))
 
 
 @functools.lru_cache(maxsize=16)
 def contexts_of(files: TlsFiles) -> Contexts:
     """The one object of this process for these files. Raises CertificateError."""
     return Contexts(files)
-
-
-def _identity(path: str) -> tuple[int, int, int] | None:
-    try:
-        found = os.stat(path)
-    except OSError:
-        return None
-    return found.st_ino, found.st_size, found.st_ctime_ns  # which moves with the contents and with the mode
 
 
 def _prepare(context: ssl.SSLContext, files: TlsFiles, clock: Callable[[], float]) -> ssl.SSLContext:
@@ -272,10 +266,8 @@ def _check_files(files: TlsFiles, clock: Callable[[], float]) -> None:
             _check_validity(files.ca, issuer, now)
     if not issued_by(own[0], (*valid, *own[1:])):
         raise CertificateError(f"{files.cert}: not signed by {files.ca}; they belong to different clusters")
-    try:
+    with failing_as(f"{files.key}", CertificateError):
         mode = os.stat(files.key).st_mode
-    except OSError as error:
-        raise CertificateError(f"{files.key}: {error.strerror}") from error
     if mode & stat.S_IRWXO:
         raise CertificateError(f"{files.key}: other users can read or change this key; protect it with chmod 600")
     if mode & stat.S_IWGRP:

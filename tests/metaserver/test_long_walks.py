@@ -21,7 +21,7 @@ from keelfs.metaserver.lease.table import LeaseTable
 from keelfs.metaserver.limits.work import WORK_MAX, Work
 from keelfs.metaserver.mirror import follower
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
-from tests.metaserver.test_server_writes import SlowLog
+from tests.metaserver.instant_log import SlowLog
 from tests.waiting import until
 
 ROOT = ops.ROOT

@@ -32,8 +32,9 @@ from keelfs.admin.node.free_ports import free_ports
 from keelfs.admin.node.node_settings import NodeSettings
 from keelfs.base.console import command
 from keelfs.base.directory_syncs import make_directory
-from keelfs.base.errors import ClientError
+from keelfs.base.errors import ClientError, failing_as
 from keelfs.base.exit_codes import ExitCode
+from keelfs.base.local_files import try_lock
 from keelfs.client.session.tls import ClientTlsFiles
 from keelfs.client.volume_url import parse_address
 from keelfs.config.target import admin_address
@@ -41,7 +42,7 @@ from keelfs.core.numbers import GROUPS_MAX
 from keelfs.protos.referral import PORTS
 from keelfs.raft.log.atomic_file import replace
 from keelfs.raft.log.disk import RealDisk
-from keelfs.tls.certificates import CA_NAME, CertificateError, make_missing
+from keelfs.tls.certificates import CA_NAME, make_missing
 from keelfs.tls.contexts import TlsFiles
 
 VOLUME: Final = "main"
@@ -185,10 +186,7 @@ def make_cluster(directory: Path, count: int, groups: int = 1) -> LocalPlan:
 
 def prepare(made: LocalPlan) -> None:
     """Create missing certificates and settings. Raises ClientError."""
-    try:
-        make_missing(made.certs, CLIENT, [node.name for node in made.nodes], _HOSTS)
-    except CertificateError as error:
-        raise ClientError(str(error)) from error
+    make_missing(made.certs, CLIENT, [node.name for node in made.nodes], _HOSTS)
     files = made.client_tls
     given = {"listen": made.authority, "tls_ca": files.ca, "tls_cert": files.cert, "tls_key": files.key}
     text = "".join(f"{key} = {json.dumps(str(value))}\n" for key, value in given.items())
@@ -208,7 +206,7 @@ def locked(directory: Path) -> Iterator[None]:
         raise ClientError(f"cannot create {error.filename}: {error.strerror}") from error
     try:
         until_s = time.monotonic() + ENDING_S
-        while not _try_lock(fd):
+        while not try_lock(fd):
             if time.monotonic() > until_s:
                 raise ClientError(f"process {holder(path)} runs in {directory}; stop it with: {command('down', directory)}")
             time.sleep(0.05)
@@ -217,14 +215,6 @@ def locked(directory: Path) -> Iterator[None]:
         yield
     finally:
         os.close(fd)
-
-
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
 
 
 def holder(path: Path) -> int | None:
@@ -256,8 +246,6 @@ def group_servers(data: Path) -> dict[Path, int]:
 
 
 def _write(directory: Path, name: str, text: str) -> None:
-    try:
+    with failing_as(f"cannot write {directory / name}"):
         make_directory(directory, strict=True)
         replace(RealDisk(), os.fspath(directory), name, text.encode())
-    except OSError as error:
-        raise ClientError(f"cannot write {directory / name}: {error.strerror}") from error

@@ -58,7 +58,7 @@ def gc(
     from keelfs.objects.object_store import store_errors
     from keelfs.objects.stores import open_store
 
-    configure_logs("warning", settings().log_format, None)
+    configure_logs("warning", settings().log_format)
     grpc_engine.ignore_forks()
     older_than_s = parse_duration(older_than)
     url = volume_of(target)
@@ -100,10 +100,9 @@ def gc(
 
 def _shown(pieces: Iterable[SlicesInUsePiece]) -> Iterator[SlicesInUsePiece]:
     """Pass the pieces on, and show the progress in inode numbers, which may have gaps."""
-    with progress("reading the metadata") as bar:
-        task = bar.add_task("", total=0)
+    with progress("reading the metadata") as update:
         for piece in pieces:
-            bar.update(task, completed=piece.ino, total=piece.next_ino)
+            update(completed=piece.ino, total=piece.next_ino)
             yield piece
 
 
@@ -111,10 +110,9 @@ def _remove(store: ObjectStore, volume: str, found: GarbageReport, metadata: Cal
     from keelfs.objects import garbage
 
     removed = garbage.ObjectCount()
-    with progress("removing") as bar:
-        task = bar.add_task("", total=len(found.leaked))
+    with progress("removing", len(found.leaked)) as update:
         for removed in garbage.remove(store, volume, found.leaked, metadata):
-            bar.update(task, completed=removed.objects)
+            update(completed=removed.objects)
     return removed
 
 

@@ -13,8 +13,8 @@ from typing import Annotated, Any
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import emit_fields, emit_json, emit_table, say, size_text, time_text
-from keelfs.base.errors import ClientError
+from keelfs.base.console import emit_fields, emit_json, emit_table, fields_of, say, size_text, time_text
+from keelfs.base.errors import ClientError, failing_as, ignoring
 from keelfs.base.exit_codes import ExitCode
 from keelfs.client.attr import Attr
 from keelfs.client.volume_url import VolumeUrl
@@ -28,16 +28,12 @@ _INO_DIGITS_MAX = 100
 _SLICES_LOOKED_AT = 16
 
 
-def _text(raw: bytes) -> str:
-    return os.fsdecode(raw)
-
-
 def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> dict[str, Any]:
     """An inode as JSON (schema in docs/reference/json.md)."""
     f = Attr(reply.attr).fields
     return {
         "ino": f.ino,
-        "paths": [_text(path) for path in reply.paths],
+        "paths": [os.fsdecode(path) for path in reply.paths],
         "mode": stat.filemode(f.mode),
         "nlink": f.nlink,
         "uid": f.uid,
@@ -52,20 +48,17 @@ def describe(reply: admin_pb2.InodeInfoReply, sources: Sequence[str] = ()) -> di
         "data_version": f.data_version >> VERSION_SHIFT,
         "open_by": reply.open_by,
         "leased_to": reply.leased_to or None,
-        "leased_directory": _text(reply.leased_directory) or None,
+        "leased_directory": os.fsdecode(reply.leased_directory) or None,
         "shared_by": reply.shared_by,
         "shared_with": list(reply.shared_with),
-        "symlink": _text(reply.symlink) or None,
-        "xattrs": [_text(name) for name in reply.xattr_names],
+        "symlink": os.fsdecode(reply.symlink) or None,
+        "xattrs": [os.fsdecode(name) for name in reply.xattr_names],
         "sources": list(sources),
         "truncated": reply.truncated,
         "chunks": [
             {
                 "index": chunk.index,
-                "extents": [
-                    {field.name: getattr(e, field.name) for field in e.DESCRIPTOR.fields} | {"objects": list(e.objects)}
-                    for e in chunk.extents
-                ],
+                "extents": [fields_of(e) for e in chunk.extents],
             }
             for chunk in reply.chunks
         ],
@@ -111,18 +104,13 @@ def _ask_by_path(client: AdminClient, mount: MountTableEntry, what: str) -> admi
     another mount that holds the directory exclusively would have to return it."""
     volume = VolumeUrl.parse(mount.source).volume
     if ".." not in Path(what).parts:  # after a symbolic link, it leads elsewhere than it seems
-        try:
+        with ignoring(errno.ENOENT, errno.ENOTDIR, errno.EXDEV, of=ClientError):
             return client.inode_info(volume, path=mount.in_volume(Path(os.path.abspath(what))), at_leader=True)
-        except ClientError as refused:
-            if refused.errno not in (errno.ENOENT, errno.ENOTDIR, errno.EXDEV):
-                raise
     if entered(mount, located(what)) is not mount:
         url, ino = inode_at(what, "", may_be_link=True)
         return client.inode_info(url.volume, ino=ino, at_leader=True)
-    try:
+    with failing_as(f"{what}"):
         ino = os.lstat(what).st_ino
-    except OSError as error:
-        raise ClientError(f"{what}: {error.strerror}") from error
     return client.inode_info(volume, ino=ino, at_leader=True)
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Final
 import typer
 
 from keelfs.admin_client import AdminClient, asked
-from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, say, size_text
+from keelfs.base.console import age_text, emit_fields, emit_json, emit_table, fields_of, say, size_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.quantity import parse_count, parse_duration, parse_size
@@ -98,7 +98,7 @@ def describe(quota: admin_pb2.Quota) -> dict[str, Any]:
         "inodes_used": quota.files + quota.dirs,
         "files": quota.files,
         "dirs": quota.dirs,
-        "limits": {field.name: getattr(limits, field.name) for field in limits.DESCRIPTOR.fields} if limits else None,
+        "limits": fields_of(limits) if limits else None,
         "trash": {name: getattr(quota, f"trash_{name}") for name in _TRASH} if limits else None,
         "kept": {name: getattr(quota, f"kept_{name}") for name in _KEPT},
         "inherited": quota.inherited,
@@ -194,18 +194,11 @@ def set_quota(
             "say what to limit: --bytes, --inodes, --soft-bytes, --soft-inodes, --grace, --trash-bytes or --trash-inodes",
             exit_code=ExitCode.USAGE,
         )
-    if size:
-        request.bytes = parse_size(size)
-    if inodes:
-        request.inodes = parse_count(inodes)
-    if soft_size:
-        request.soft_bytes = parse_size(soft_size)
-    if soft_inodes:
-        request.soft_inodes = parse_count(soft_inodes)
-    if trash_size:
-        request.trash_bytes = parse_size(trash_size)
-    if trash_inodes:
-        request.trash_inodes = parse_count(trash_inodes)
+    sizes = {"bytes": size, "soft_bytes": soft_size, "trash_bytes": trash_size}
+    counts = {"inodes": inodes, "soft_inodes": soft_inodes, "trash_inodes": trash_inodes}
+    for name, text in (sizes | counts).items():
+        if text:
+            setattr(request, name, parse_size(text) if name in sizes else parse_count(text))
     if grace:
         request.grace_s = min(int(parse_duration(grace)), 2**32 - 1)
     _change(request, asked(target, admin_at), as_json)

@@ -10,20 +10,19 @@ import queue
 import threading
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from keelfs.admin_client import asked
-from keelfs.base.console import emit_fields, emit_json, say, size_text, time_text
+from keelfs.base.console import emit_fields, emit_json, fields_of, say, size_text, time_text
 from keelfs.base.errors import ClientError
 from keelfs.base.exit_codes import ExitCode
 from keelfs.base.printable import plain
 from keelfs.changes import Change, Changes, Position, client_of, target_url
 from keelfs.cli.commands import junction
 from keelfs.cli.commands.shared_options import AdminOption, CrossOption
-from keelfs.client.volume_url import SCHEME
-from keelfs.config.target import is_path
+from keelfs.config.target import names_volume
 from keelfs.protos import changelog_pb2
 
 _ATTACHED_MAX = 32  # each is a stream of its own
@@ -63,14 +62,9 @@ def _shown(volume: str, path: bytes) -> str:
     return f"{volume}:{plain(os.fsdecode(path))}"
 
 
-def describe(reply: changelog_pb2.StatReply) -> dict[str, Any]:
-    """A node's changelog as JSON (schema in docs/reference/json.md)."""
-    return {field.name: getattr(reply, field.name) for field in reply.DESCRIPTOR.fields}
-
-
 def _show_range(reply: changelog_pb2.StatReply, as_json: bool) -> None:
     if as_json:
-        emit_json(describe(reply))
+        emit_json(fields_of(reply))
         return
     keep = f"at most {size_text(reply.bytes_max)}" + (f", {reply.keep_ms / 86_400_000:g} days" if reply.keep_ms else "")
     emit_fields(
@@ -113,19 +107,19 @@ def watch(
     """Show who changes which path, as it happens or from the changelog. Ctrl-C ends it."""
     if only_range and (after or history or everything):
         raise ClientError("--range shows no changes; leave out --after, --history and --all", exit_code=ExitCode.USAGE)
-    if cross and (after or only_range or not _names_tree(target)):
+    if cross and (after or only_range or not names_volume(target)):
         why = "--cross-junctions needs a directory, and no --after or --range: each Raft group has its own positions"
         raise ClientError(why, exit_code=ExitCode.USAGE)
     begin = Position.parse(after) if after else None
     if only_range or (history and begin is None):
         with asked(target, admin_at) as client:
-            recorded = client.changelog_stat(target_url(target).volume if _names_tree(target) else "")
+            recorded = client.changelog_stat(target_url(target).volume if names_volume(target) else "")
         if only_range:
             _show_range(recorded, as_json)
             return
         begin = Position(recorded.first - 1)
     server, volume, path = target, "", b""
-    if _names_tree(target):
+    if names_volume(target):
         url = target_url(target)
         server, volume, path = str(url), url.volume, url.subdir
     reader = client_of(server, admin_at, target)
@@ -165,7 +159,3 @@ def _merged(sources: Sequence[Iterator[Change]]) -> Iterator[Change]:
     while not isinstance(found := waiting.get(), Exception):
         yield found
     raise found
-
-
-def _names_tree(target: str) -> bool:
-    return bool(target.removeprefix(SCHEME).partition("/")[2]) if target.startswith(SCHEME) else is_path(target)
