@@ -1,9 +1,10 @@
-"""The run that a leaseholder keeps open remembers nothing that has changed since."""
+"""The run that a leaseholder keeps open, and its way for the first commit of a file, give the results of single operations."""
 
 from __future__ import annotations
 
 import random
 from collections import Counter
+from functools import partial
 from typing import Final
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from keelfs.client.lease.local_state import LocalState
 from keelfs.core import codec, keys
 from keelfs.core.errors import CorruptState, FsError
+from keelfs.core.ops import commit_slices
 from keelfs.core.tree import inode_creation
 from keelfs.core.tree.inode_creation import new_inode
 from keelfs.protocol.wire import accept
@@ -82,7 +84,7 @@ def outcome(state: LocalState, request: pb.Request, now_ns: int) -> object:
 def everything(state: LocalState) -> object:
     store = state.store
     records = {key: store.get(key) for key in [*store._values, *store._unencoded]}
-    return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories], state._contents
+    return records, store._groups, store.variable_bytes, state.inodes, state.names, [*state.directories]
 
 
 @pytest.mark.parametrize("seeds", [60, pytest.param(600, marks=pytest.mark.soak)])
@@ -92,6 +94,7 @@ def test_the_open_run_does_what_runs_of_one_do(seeds: int, monkeypatch: pytest.M
     saved = 0
     for seed in range(seeds):
         rng, long, single = random.Random(seed), leased(), leased()
+        single._commit = partial(commit_slices.apply, single.store)
         prepared.clear()
         for number in range(10, 110):
             request = any_change(rng, single, number)

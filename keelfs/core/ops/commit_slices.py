@@ -74,9 +74,9 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     contents.require_regular(inode)
     if inode.flags:
         require_mutable(inode)
-    new, joined = require_slices(op.slices)
+    new, joined = _require_slices(op.slices)
     settings = ctx.accounting.settings(inode.volume)
-    require_inline_limits(txn, op.slices, inode.volume, settings, op.spills)
+    _require_inline_limits(txn, op.slices, inode.volume, settings, op.spills)
     try:
         pages = slice_allocations.prepare(txn, ctx.session, new) if new else {}
     except FsError:
@@ -95,7 +95,7 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
     if laid.inline and inode.allocated:  # a first commit is within both limits
         _require_inline_capacity(laid, SPILL_CHUNK_MAX if op.spills or slices is op.slices else INLINE_CHUNK_MAX)
     gained = _further_owners(before, slices) if joined or slices is not op.slices else ()
-    mtime_ns = op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0  # the clock may have been corrected since the write
+    mtime_ns = mtime_of(op, ctx)
     decided = contents.prepare(txn, ctx, inode, size=laid.size, more=laid.allocated, kill_priv=op.kill_priv, mtime_ns=mtime_ns)
     for slice_id, data in laid.inline.items():
         txn.put(keys.inline(slice_id), data)
@@ -110,6 +110,31 @@ def apply(txn: WriteTxn, ctx: Context, op: CommitSlices) -> Result:
         put_chunk(txn, inode, index, value)
     contents.write(txn, ctx, decided)
     return Result(0, "", decided.inode)
+
+
+def mtime_of(op: CommitSlices, ctx: Context) -> int:
+    """The mtime that a commit sets; 0: the entry's time. The clock may have been corrected since the write."""
+    return op.mtime_ns if op.mtime_ns < ctx.now_ns or op.dated else 0
+
+
+def write_whole(
+    txn: WriteTxn, ctx: Context, ino: int, volume: int, data: NewSlice, spills: bool
+) -> tuple[Collection[SliceUse], int]:
+    """Store one slice as the whole contents of a file that has none. Returns the slice's use, which the caller must record,
+    and the file's allocated bytes. Raises FsError."""
+    settings = ctx.accounting.settings(volume)
+    if data.chunk or data.pos or not data.slice:
+        raise FsError(errno.EINVAL, f"the data of inode {ino} is a hole, or does not begin at its start")
+    uses, _ = _require_slices((data,))
+    if data.data:
+        _require_inline_limits(txn, (data,), volume, settings, spills)
+        txn.put(keys.inline(data.slice), data.data)
+    elif not data.joins:
+        slice_allocations.require_in_store(settings, data.slice)
+        digests.keep(txn, volume, data.slice, data.size, data.digests)
+    value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
+    txn.put(keys.chunk(ino, 0), value)
+    return uses, allocated
 
 
 def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[NewSlice, ...]) -> tuple[NewSlice, ...]:
@@ -127,7 +152,7 @@ def _without_repeated(txn: ReadTxn, ctx: Context, inode: Inode, slices: tuple[Ne
     return tuple(rest)
 
 
-def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], bool]:
+def _require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], bool]:
     """The use of each slice, and whether any is a join. EINVAL for invalid slices, EFBIG beyond the largest file size."""
     seen: dict[int, NewSlice] = {}
     uses: dict[int, SliceUse] = {}
@@ -156,7 +181,9 @@ def require_slices(slices: tuple[NewSlice, ...]) -> tuple[Collection[SliceUse], 
     return uses.values(), joined
 
 
-def require_inline_limits(txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool) -> None:
+def _require_inline_limits(
+    txn: ReadTxn, slices: Sequence[NewSlice], volume: int, settings: StateSettings, spills: bool
+) -> None:
     """Raise EINVAL for inline slices that are too large or too far into the file."""
     each, left, reach = settings.inline_bytes, INLINE_MAX, INLINE_REACH * settings.inline_bytes
     if spills:

@@ -17,12 +17,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from keelfs.core import keys
 from keelfs.core.context import Context, journal_time
-from keelfs.core.data import digests, extents, slice_allocations, slices
+from keelfs.core.data import slice_allocations, slices
 from keelfs.core.data.slice_uses import SliceUse, merged
 from keelfs.core.declaration import Does
-from keelfs.core.entry import CreateFile, NewSlice, Result, Run, SetAttr, SetAttrValid
+from keelfs.core.entry import CreateFile, Result, Run, SetAttr, SetAttrValid
 from keelfs.core.errors import FsError
 from keelfs.core.inode import acl, ancestors
 from keelfs.core.inode.permission import without_suid
@@ -135,7 +134,10 @@ def _create_file(run: _BufferedRun, op: CreateFile) -> Result:
         fields[AT.ctime_ns] = ctx.ctime_ns(journal_time(op.ctime_ns, ctx.wall_ns))
     if op.data is not None:
         fields[AT.size] = op.data.length
-        fields[AT.allocated] = _write(run, fields[AT.ino], first.inode.volume, op.data, op.spills)
+        uses, fields[AT.allocated] = commit_slices.write_whole(
+            run.txn, ctx, fields[AT.ino], first.inode.volume, op.data, op.spills
+        )
+        run.slice_uses += uses
     if template is not first and template.inode[AT.uid : AT.gid + 1] != first.inode[AT.uid : AT.gid + 1]:
         _require_quota_before_chown(run, first.inode, charged(fields[AT.allocated], first.inode.attribute_bytes))
     return run.add(place, template, op.name, fields)
@@ -158,23 +160,6 @@ def _finished(run: OpenRun, place: OpenDirectory, first: Template, op: CreateFil
         access = access and acl.encode(acl.with_mode(acl.decode(access), inode.mode))
     run.keep_template(place, key, template := Template(inode, access_acl=access))
     return template
-
-
-def _write(run: _BufferedRun, ino: int, volume: int, data: NewSlice, spills: bool) -> int:
-    """Store the contents of a new file. Returns its allocated bytes."""
-    txn, settings = run.txn, run.ctx.accounting.settings(volume)
-    if data.chunk or data.pos or not data.slice:
-        raise FsError(errno.EINVAL, f"the data of inode {ino} is a hole, or does not begin at its start")
-    run.slice_uses += commit_slices.require_slices((data,))[0]
-    if data.data:
-        commit_slices.require_inline_limits(txn, (data,), volume, settings, spills)
-        txn.put(keys.inline(data.slice), data.data)
-    elif not data.joins:
-        slice_allocations.require_in_store(settings, data.slice)
-        digests.keep(txn, volume, data.slice, data.size, data.digests)
-    value, allocated = extents.of_small_file(data.length, data.slice, data.off, data.size, bool(data.data))
-    txn.put(keys.chunk(ino, 0), value)
-    return allocated
 
 
 def _require_quota_before_chown(run: OpenRun, created: Inode, size: int) -> None:
