@@ -26,6 +26,7 @@ from keelfs.core.tree import inode_creation
 from keelfs.metaserver.lease import headroom
 from keelfs.metaserver.session.endings import MOVED
 from keelfs.protos import meta_pb2 as pb
+from keelfs.protos.attr_layout import VERSION_SHIFT
 from tests import acl_text
 from tests.fuseclient.kernel_calls import answer, close, read
 from tests.fuseclient.lease_scene import change_and_look
@@ -149,18 +150,26 @@ async def test_a_listing_from_before_the_lease_does_not_undo_a_write(
     await one.take("d")
     await one.write("d/first", data)  # fetches slice numbers, so that the next commit does not wait for the service
     await one.sync()
-    monkeypatch.setattr(packer, "UPLOAD_S", 0.5)  # the create waits so long for its data
+    for name in ("UPLOAD_S", "RECALLED_S"):
+        monkeypatch.setattr(packer, name, 3600)
     both.store.open.clear()  # keeps the commit in the journal
-    await one.write("d/f", data)
-    ino = await one.ino("d/f")
+    with mock.patch.object(one.meta.session, "next_frame", return_value=None):  # an answer would raise the local version
+        await one.write("d/f")
+        one.meta.router.journal.batcher.seal()  # in one batch, the create would wait for the commit
+        await one.write("d/f", data, flags=0)
+        committed = await one.find("d/f")
+        ino = committed.ino
+        if leaves_by == "recall":
+            one.meta.router.held.recall(directory)
+        else:
+            opened = await answer(one.fs.io.open(ino, os.O_RDONLY, USER))
+            await one.unlink("d/f")
+    one.meta.sender.flush()
     await until(lambda: b"f" in both.at_server("d"))
-    if leaves_by == "recall":
-        one.meta.router.held.recall(directory)
-    else:
-        opened = await answer(one.fs.io.open(ino, os.O_RDONLY, USER))
-        await one.unlink("d/f")
     asking.set()
     await listing
+    listed = reads.resolve(both.harness.server.store, directory, b"f")
+    assert (listed.size, listed.version << VERSION_SHIFT > committed.version) == (0, True), "the test has missed its case"
     both.store.open.set()
     assert (await answer(one.fs.attributes.getattr(ino, None))).fields.size == len(data)
     if leaves_by == "unlink":
