@@ -125,7 +125,6 @@ class Scene:
 def s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[StrictS3]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("bench.s3_server.DELAY_S", 0)
     with StrictS3().running() as bucket:
         yield bucket
 

@@ -12,6 +12,7 @@ import ipaddress
 import json
 import re
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -113,8 +114,10 @@ class FakeStore(ThreadingHTTPServer):
         """A download has no ETag, as from the simplest servers."""
         call.relay(self.bucket.answer(call.command, call.path, {"range": call.headers.get("Range", "")}, call.body))
 
-    def handle_error(self, *_: Any) -> None:
-        """Clients hang up in many tests."""
+    def handle_error(self, *request: Any) -> None:
+        """Print the error, unless a client has hung up, as in many tests."""
+        if not isinstance(sys.exception(), OSError):
+            super().handle_error(*request)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Self]:

@@ -108,7 +108,6 @@ def unpacked(dump: bytes) -> bytes:
 def bucket(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     for name, value in CREDENTIALS.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("bench.s3_server.DELAY_S", 0)
     with StrictS3().running() as s3:
         yield f"s3://bucket?endpoint=http://127.0.0.1:{s3.port}"
 
