@@ -18,6 +18,7 @@ import errno
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, machine, reads
@@ -300,12 +301,24 @@ class Admission:
         message = getattr(request, kind)
         if why := self._conflicts.of(session, request, kind):
             return FsError(errno.EIO, why)
+        if (request.after or kind == "run") and self._loses_renamed(session, request, kind):
+            return FsError(errno.EIO, "another mount has written the file")
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
         is_append = kind == "commit_slices" and message.append
         if not is_append and self._others_change(session, targets):
             return FsError(errno.EAGAIN if request.at_ns else errno.EIO, "another mount is changing the same file")
         return None
+
+    def _loses_renamed(self, session: int, request: meta_pb2.Request, kind: str) -> bool:
+        """Whether a change takes a name from a file that another mount has written, after a rename that is not applied yet.
+        Only files in the directories of such renames count, so that the answer tells nothing about others."""
+        if not (victims := self._conflicts.rewritten_victims(session, request, kind)):
+            return False
+        moving = {ino for (author, _), change in self._changes.items() if author == session for ino in change.moving}
+        moving.update(footprint.moving(kind, getattr(request, kind)))
+        places = (islice(ancestors.parents_of(self._txn, file), footprint.LEASED_NAMES_MAX) for file in victims)
+        return not all(map(moving.isdisjoint, places))
 
     def _others_change(self, session: int, targets: list[_Target]) -> bool:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))

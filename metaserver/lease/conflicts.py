@@ -61,6 +61,15 @@ class Conflicts:
                 return why
         return ""
 
+    def rewritten_victims(self, session: int, request: meta_pb2.Request, kind: str) -> list[Inode]:
+        """The files that a change means to remove or replace, and that another mount has written. They may be anywhere."""
+        if kind == "run":
+            return [file for one, step in footprint.steps(request.run) for file in self.rewritten_victims(session, step, one)]
+        if kind not in footprint.REMOVING or request.rename.flags & RENAME_EXCHANGE:
+            return []
+        victims = footprint.find_all(self._txn, request.found[1:2] if kind == "rename" else request.found[:1])
+        return [file for file in victims if self.is_rewritten(session, request, file)]
+
     def is_rewritten(self, session: int, request: meta_pb2.Request, inode: Inode) -> bool:
         """Whether another mount has written the file."""
         leased_until = reads.leased_until(self._txn, session) if request.at_ns else 0

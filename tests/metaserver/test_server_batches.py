@@ -7,6 +7,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+import pytest
 from stream_peer import Peer, channel, ino_of
 from test_server_leases import scene
 
@@ -144,3 +145,27 @@ async def test_only_steps_that_stay_in_one_directory_are_allowed(tmp_path: Path)
         ):
             answer = await one.theirs.change(run=pb.Run(steps=[step]))
             assert (answer.errno, "cannot be a step" in answer.detail) == (errno.EINVAL, True)
+
+
+@pytest.mark.parametrize("way", ["in one run", "in two requests", "through another directory"])
+async def test_a_late_rename_does_not_hide_a_conflict_from_the_removal_after_it(tmp_path: Path, way: str) -> None:
+    """Invariant L4. When the leader checks the removal, the file does not have its new name yet."""
+    async with scene(tmp_path) as one:
+        assert not (await one.theirs.change(fallocate=pb.Fallocate(ino=one.below, length=1))).errno
+        one.table.make_late(one.mine.attached.session)
+        target, late = one.other if way == "through another directory" else one.leased, {"at_ns": 1, "found": [one.below]}
+        requests = [
+            pb.Request(seq=100, rename=pb.Rename(parent=one.leased, name=b"a file", parent2=target, name2=b"old"), **late),
+            pb.Request(seq=101, after=100, unlink=pb.Unlink(parent=target, name=b"old"), **late),
+        ]
+        if way == "in one run":
+            requests = [pb.Request(seq=100, at_ns=1, run=pb.Run(steps=requests))]
+        assert (await one.mine.ask(requests))[-1].errno == errno.EIO
+
+
+async def test_a_late_removal_tells_nothing_about_a_file_elsewhere(tmp_path: Path) -> None:
+    async with scene(tmp_path) as one:
+        assert not (await one.theirs.change(fallocate=pb.Fallocate(ino=one.below, length=1))).errno
+        one.table.make_late(one.mine.attached.session)
+        unlink = pb.Request(at_ns=1, found=[one.below], unlink=pb.Unlink(parent=one.other, name=b"missing"))
+        assert (await journaled(one.mine, pb.Run(steps=[unlink]))).errno == errno.ENOENT
