@@ -66,6 +66,7 @@ class Permits:
         self._open_files = open_files
         self._secret = secrets.token_bytes(32)
         self._generations: defaultdict[int, int] = defaultdict(int)  # by volume; see Subtree
+        self._last_run = (0, 0)  # the session and seq of the last run that has begun a generation
 
     def authenticate(self, attach: meta_pb2.Attach, connected: RemoteCaller) -> RemoteCaller:
         """The client whose grants apply to a stream. Raises Denied."""
@@ -124,10 +125,16 @@ class Permits:
         others: Handlers = {ops.SetVolume: self._on_volume_set, ops.DeleteSnapshot: self._on_snapshot_deleted}
         return {**dict.fromkeys(changing, self._on_changed), **others}
 
-    def _on_changed(self, _: ops.Item, result: ops.Result) -> None:
+    def _on_changed(self, item: ops.Item, result: ops.Result) -> None:
+        """Begin a new generation. It costs each subtree a walk, so a run begins only one: the state has all its steps."""
         inode, other = result.inode, result.other
-        if inode is not None and (inode.is_dir or (other is not None and other.is_dir)):
-            self._generations[inode.volume] += 1
+        if inode is None or not (inode.is_dir or (other is not None and other.is_dir)):
+            return
+        if item.is_step:
+            if self._last_run == (item.session, item.seq):
+                return
+            self._last_run = (item.session, item.seq)
+        self._generations[inode.volume] += 1
 
     def _on_snapshot_deleted(self, _: ops.Item, result: ops.Result) -> None:
         """A snapshot of another directory may get its inode numbers."""

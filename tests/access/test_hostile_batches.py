@@ -135,3 +135,17 @@ async def test_a_batch_cannot_give_files_to_an_owner_whose_headroom_another_has(
     for file in files_of(files)[1:]:
         setattr(file, owner, 7)
     assert (await journal(eve, files)).errno == (errno.EDQUOT if way.startswith("unreserved") else errno.ENOSPC)
+
+
+async def test_renames_of_a_deep_directory_cost_a_watcher_one_walk(street: Street) -> None:
+    """After a directory has moved, the leader must find out anew what each confined stream sees."""
+    eve, depth = street.hostile, 20
+    async with street.eve() as watcher:
+        deepest = eve.attached.root
+        for _ in range(depth):
+            parent, deepest = deepest, ino_of(await watcher.ask(pb.MkDir(parent=deepest, name=b"a", mode=0o755)))
+        there, back = (pb.Rename(parent=parent, name=a, parent2=parent, name2=b) for a, b in ((b"a", b"b"), (b"b", b"a")))
+        subtree = street.site.server.leader_state.sessions.get(watcher.attached.session).permit.subtree
+        before = subtree.work
+        ino_of(await eve.ask(pb.Run(steps=[{"rename": there}, {"rename": back}] * 50)))
+        assert 0 < subtree.work - before <= 2 * depth
