@@ -6,7 +6,7 @@ very deep one or for a file with names in many directories. So it limits the siz
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
@@ -61,8 +61,8 @@ class Walks:
         try:
             if kind is ops.Rename:
                 self._rename(op)
-            elif kind is ops.Run:
-                self._enter_all({step.parent for step in op.steps})
+            elif kind is ops.Run or kind is ops.CreateFile:
+                self._run(op.steps if kind is ops.Run else (op,))
             elif kind in _IN_DIRECTORY:
                 self._enter(op, self._depth(op.parent))
             elif kind in _RESIZED:
@@ -96,11 +96,16 @@ class Walks:
         elif type(op) is ops.Unlink:
             self._lose(op.parent, op.name)
 
-    def _enter_all(self, parents: set[int]) -> None:
-        limit = len(self._depths) + ancestors.REACH  # a batch with more is refused
-        for parent in parents:
-            if len(self._depths) <= limit:
-                self.seconds += max(self._depth(parent) - _LEVELS_FREE, 0) * _LEVEL_S
+    def _run(self, steps: Sequence[Any]) -> None:
+        """A run reads and writes its accounts anew. The new files of a directory share one walk."""
+        known = len(self._depths)
+        files = {step.parent for step in steps if type(step) is ops.CreateFile}
+        walks = len(files) + sum([type(step) is not ops.CreateFile for step in steps])
+        for parent in {step.parent for step in steps}:
+            if len(self._depths) <= known + ancestors.REACH:  # a run with more is refused
+                self._depth(parent)
+        levels = max(self.levels + self._earlier_levels - _LEVELS_FREE, 0)
+        self.seconds += min(levels, known) * _ACCOUNT_S + walks * levels * _LEVEL_S  # `add` counts the other accounts
 
     def _rename(self, op: ops.Rename) -> None:
         depth = max(self._depth(op.parent), self._depth(op.parent2))

@@ -72,6 +72,23 @@ async def test_many_changes_in_a_deep_directory_do_not_share_one_entry(scene):
     assert seconds_of(scene.store, creates(high, 1)[0]) > 100 * seconds_of(scene.store, creates(root, 1)[0])
 
 
+async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_step(scene):
+    """Unlike a single change, a run shares no accounts with the rest of its entry."""
+
+    def further_s(op):
+        walks = Walks(scene.store)
+        walks.add(op)
+        first_s = walks.seconds
+        walks.add(op)
+        return walks.seconds - first_s
+
+    bottom = await scene.chain(scene.volume.root, 100)
+    unlink, file = ops.Unlink(bottom, b"f", ROOT), ops.CreateFile(bottom, b"f", 0o644, 0, ROOT, 0, 0, 0, 0)
+    assert min(further_s(ops.Run((unlink,), (0,))), further_s(file)) > 5 * further_s(unlink)
+    assert further_s(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * further_s(unlink)
+    assert further_s(ops.Run((file,) * 200, (0,) * 200)) < 2 * further_s(file)
+
+
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (ops.Item(1, 1, 0, op),)) for op in creates(parent, 100)]
