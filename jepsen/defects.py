@@ -322,7 +322,7 @@ def sends_backwards() -> None:
 
     def add(journal: Any, made: Any, kind: str, *rest: Any) -> None:
         """A new directory overtakes the changes that wait for a pack. It names none of them, so the service cannot tell."""
-        original(journal, made, kind, *rest)
+        original(journal, made, "link" if kind == "mkdir" else kind, *rest)  # no batch takes a link
         if kind == "mkdir" and journal._queue and not journal.has_failed:
             journal._ship(made.request, [journal._queue.pop()])
 
