@@ -70,7 +70,7 @@ async def test_creates_wait_for_a_commit_that_has_split_another_file() -> None:
     made.seal()
     made.add(*create(2), 2, True)
     assert made.add(*commit(1), 3, True) is None
-    assert made.before_step() is reached.return_value
+    assert made.before_create() is reached.return_value
     reached.assert_called_once_with(3)
 
 

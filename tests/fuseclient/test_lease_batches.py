@@ -21,6 +21,7 @@ from keelfs.client.lease import batch, batcher, packer
 from keelfs.client.operations import FATTR_ATIME, FATTR_GID, FATTR_MODE, FATTR_MTIME, AttrChanges
 from keelfs.core import keys, reads
 from keelfs.protos import meta_pb2 as pb
+from tests import acl_text
 from tests.waiting import until
 
 PACKED: Final = bytes(range(256)) * 40
@@ -274,3 +275,42 @@ async def test_a_squashed_root_clears_the_set_id_bits_of_a_small_file(both: Scen
     await write(fs, attr.ino, opened.fh, 0, b"x")
     await close(fs, attr.ino, opened.fh)
     assert (await both.one.find("d/f")).fields.mode == 0o100755
+
+
+async def test_new_directories_under_a_long_acl_are_not_too_much_work_for_the_service(both: Scene, sent: list[int]) -> None:
+    """After a refusal the mount would return its leases, and send each change by itself."""
+    listed = ",".join(f"u:{2000 + n}:rwx" for n in range(40))
+    value = acl_text.to_bytes(f"u::rwx,{listed},g::r-x,m::rwx,o::---")
+    await both.one.meta.change(
+        pb.Request(setxattr=pb.SetXattr(ino=await both.one.ino("d"), name=acl_text.DEFAULT.encode(), value=value))
+    )
+    sent.clear()
+    for n in range(40):
+        await both.one.mkdir(f"d/{n}")
+        await both.one.mkdir(f"d/{n}/below")
+        await both.one.write(f"d/{n}/file", b"x")
+    await both.one.sync()
+    assert (sum(sent), sent.count(0)) == (120, 0)
+
+
+async def test_a_full_batch_does_not_make_a_thread_wait_for_the_file_that_it_removes(
+    both: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batch, "STEPS_MAX", 1)
+    opened = await begin(both, "temporary", b"")
+    await asyncio.wait_for(both.one.unlink("d/temporary"), 10)
+    await close(both.one.fs, *opened)
+
+
+async def test_only_creates_wait_for_the_commit_of_a_split_file(both: Scene) -> None:
+    """That takes an upload, and no other step can be split."""
+    router, first = both.one.meta.router, await begin(both, "a")
+    await both.one.sync()
+    second, parent = await begin(both, "b"), await both.one.ino("d")
+    both.store.open.clear()
+    closing = asyncio.ensure_future(close(both.one.fs, *first))
+    await until(lambda: router.journal.batcher.batch is None)
+    assert router.change(pb.Request(unlink=pb.Unlink(parent=parent, name=b"first"))).done()
+    both.store.open.set()
+    await closing
+    await close(both.one.fs, *second)

@@ -25,6 +25,8 @@ _DIRECTORIES_FULL: Final = 64
 #: And with this much data. The rest is for the files that are still open.
 _INLINE_FULL: Final = INLINE_MAX // 2
 _STEP_BYTES_FULL: Final = _STEP_BYTES_MAX * 3 // 4
+#: And with half the work on ACLs and groups that the service allows (core/ops/run.py). The rest is for further modes.
+_WORK_FULL: Final = 1 << 15
 _SET_ID: Final = 0o6000  # their fate depends on the order of a file's changes, which a batch does not keep
 
 
@@ -57,27 +59,28 @@ class Batch:
         self._steps: list[pb.Request | _File] = []
         self.files: dict[int, _File] = {}
         self._directories: set[int] = set()
-        self._inline_bytes = self._step_bytes = 0
+        self._inline_bytes = self._step_bytes = self._work = 0
         self._pool = self._reserved_bytes = 0  # the quota that its commits have reserved, as in CommitSlices
         self._at_ns = 0  # of the last change
 
     def has_data(self, ino: int) -> bool:
         return ino in self.open_files and self.files[ino].commit is not None
 
-    def take(self, request: pb.Request, kind: str, attr: bytes) -> bool:
-        """Add the journal's next change, after which its inode has `attr`. False: it does not fit."""
+    def take(self, request: pb.Request, kind: str, attr: bytes, acl_bytes: int = 0) -> bool:
+        """Add the journal's next change, after which its inode has `attr`. `acl_bytes`: the most that the ACLs of its directory
+        take. False: it does not fit."""
         if kind == "commit_slices":
             fits = self._commit(request.commit_slices, attr)
         elif kind == "setattr":
             fits = self._setattr(request.setattr, attr)
         else:
-            fits = not self.is_full and begins_batch(request, kind) and self._step(request, kind, attr)
+            fits = not self.is_full and begins_batch(request, kind) and self._step(request, kind, attr, acl_bytes)
         if fits:
             self.changes += 1
             self._at_ns = request.at_ns
         return fits
 
-    def _step(self, request: pb.Request, kind: str, attr: bytes) -> bool:
+    def _step(self, request: pb.Request, kind: str, attr: bytes, acl_bytes: int) -> bool:
         message, step_bytes = getattr(request, kind), self._step_bytes + request.ByteSize()
         if step_bytes > _STEP_BYTES_MAX or (kind == "create" and message.mode & _SET_ID):
             return False
@@ -89,9 +92,15 @@ class Batch:
             for ino in self.files.keys() & request.found if self.files else ():
                 self.files[ino].is_final = True
         self._step_bytes = step_bytes
-        self._directories.add(message.parent)
+        self._work += acl_bytes // 8
+        if message.parent not in self._directories:
+            self._directories.add(message.parent)
+            self._work += 3 * (acl_bytes + len(message.cred.groups))  # to enter it, for a file, and for a subdirectory
         self.is_full = (
-            len(self._steps) >= STEPS_MAX or step_bytes >= _STEP_BYTES_FULL or len(self._directories) >= _DIRECTORIES_FULL
+            len(self._steps) >= STEPS_MAX
+            or step_bytes >= _STEP_BYTES_FULL
+            or len(self._directories) >= _DIRECTORIES_FULL
+            or self._work >= _WORK_FULL
         )
         return True
 

@@ -4,8 +4,8 @@ A batch is sealed when its files are closed and it is full, idle or GROW_S old. 
 a barrier, or AGE_MAX_S seals it. A file that is open then is *split*: its data follows its create, so its `close` waits for the
 service (invariant L8). That costs a round trip and an upload. Three rules keep splits rare:
 
-- When the batch is full, new steps wait until it is sealed.
-- A link, or a rename to another directory, cannot be a step. It lets other threads close their files first.
+- When the batch is full, creates wait until it is sealed.
+- Another change of names that does not fit, such as a link, lets other threads close their files first.
 - The commit of a split file seals the next batch, and may split further files. Creates then wait until it is answered.
 """
 
@@ -50,19 +50,19 @@ class Batcher:
 
     # --- before a change ---
 
-    def before_step(self) -> asyncio.Future[None] | None:
-        """What a step has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
+    def before_create(self) -> asyncio.Future[None] | None:
+        """What a create has to wait for, so that it neither splits a file nor is split itself. None: nothing."""
         if self.batch is None or (self._sealed is None and not self.batch.is_full):
             return self._reached(self._splitting_commit) if self._splitting_commit else None
         return asyncio.shield(self._stop_creates(self.batch))
 
-    def before_name_change(self, named: list[int]) -> Awaitable[None] | None:
+    def before_name_change(self, named: list[int], *, is_step: bool = False) -> Awaitable[None] | None:
         """The same for another change of names, which concerns these inodes. Its own thread may have the open files. So it
         waits for WRITE_BACK_S at most, and in vain only once in AGE_MAX_S."""
         batch = self.batch
         if batch is None or not batch.open_files or not batch.open_files.isdisjoint(named):
             return None
-        if self._loop.time() < self._no_waits_until_s:
+        if (is_step and not batch.is_full) or self._loop.time() < self._no_waits_until_s:
             return None
         self._stop_creates(batch)
         self._all_closed = self._all_closed or self._loop.create_future()
@@ -89,10 +89,12 @@ class Batcher:
 
     # --- changes and closes ---
 
-    def add(self, request: pb.Request, kind: str, attr: bytes, version: int, may_begin: bool) -> Batch | None:
+    def add(
+        self, request: pb.Request, kind: str, attr: bytes, version: int, may_begin: bool, acl_bytes: int = 0
+    ) -> Batch | None:
         """Returns the batch that takes a change, if any. Seals the one that does not. `may_begin`: a new one."""
         batch = self.batch
-        if batch is None or not batch.take(request, kind, attr):
+        if batch is None or not batch.take(request, kind, attr, acl_bytes):
             if kind == "commit_slices" and (ino := request.commit_slices.ino) in self._late_commits:
                 self._late_commits[ino] = version
                 if batch is not None and batch.open_files - {ino}:
@@ -101,7 +103,7 @@ class Batcher:
             if not begins_batch(request, kind) or not self._link.attachment.terms.read_write:
                 return None
             batch = Batch(version, self._loop.time())
-            if may_begin and batch.take(request, kind, attr):
+            if may_begin and batch.take(request, kind, attr, acl_bytes):
                 self.batch = batch
                 self._restart_timer(batch)
         if kind == "create":

@@ -128,10 +128,10 @@ class Journal:
 
     # --- adding ---
 
-    def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None) -> None:
-        """Add a change that was applied locally. `pack` has its data."""
+    def add(self, made: Made, kind: str, version: int, cost_bytes: int, pack: FilePack | None, acl_bytes: int) -> None:
+        """Add a change that was applied locally. `pack` has its data. `acl_bytes`: see Batch.take."""
         request, attr, name = made
-        batch = self.batcher.add(request, kind, attr, version, not self._is_stopped)
+        batch = self.batcher.add(request, kind, attr, version, not self._is_stopped, acl_bytes)
         self.last = version
         self._order.append(version)
         self._costs[version] = cost_bytes

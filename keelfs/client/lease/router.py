@@ -294,10 +294,10 @@ class Router:
     def _change_here(self, request: pb.Request, kind: str, cost_bytes: int, named: list[int]) -> _Answer | None:
         """None: the state machine has failed."""
         turn: Awaitable[None] | None = None
-        if begins_batch(request, kind):
-            turn = self.journal.batcher.before_step()
+        if kind == "create":
+            turn = self.journal.batcher.before_create()
         elif footprint.FIELDS[kind].parents:
-            turn = self.journal.batcher.before_name_change(named)
+            turn = self.journal.batcher.before_name_change(named, is_step=begins_batch(request, kind))
         if turn is not None:
             return asyncio.ensure_future(self._change_after(turn, request))
         if kind in footprint.CREATING:
@@ -347,7 +347,9 @@ class Router:
         if self.on_change is not None:
             self.on_change(request, response, pack is not None or begins_batch(request, kind) or self.journal.is_queueing)
         name = state.names.get(result.inode.ino, b"") if result.inode is not None else b""
-        self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack)
+        parent = result.parent
+        acl_bytes = parent.attribute_bytes if parent is not None and (parent.acl or parent.default_acl) else 0
+        self.journal.add(Made(request, response.attr, name), kind, state.version, cost_bytes, pack, acl_bytes)
         self.held.trim()
         return response
 
