@@ -314,3 +314,13 @@ async def test_only_creates_wait_for_the_commit_of_a_split_file(both: Scene) -> 
     both.store.open.set()
     await closing
     await close(both.one.fs, *second)
+
+
+async def test_a_run_of_removals_frees_a_disk_that_is_nearly_full(both: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The service refuses every run then, but not its removals."""
+    monkeypatch.setattr("keelfs.metaserver.replica.writes.RECALLED_S", 0)
+    await both.one.rename("d/first", "d/old")
+    await both.one.unlink("d/old")
+    both.harness.server.leader_state.writes.set_space_short("the disk is nearly full")
+    await both.one.sync()
+    assert not both.at_server("d")
