@@ -18,6 +18,7 @@ import errno
 from collections import Counter
 from collections.abc import Callable, Container, Iterator
 from functools import partial
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from keelfs.core import footprint, machine, reads
@@ -301,12 +302,26 @@ class Admission:
         message = getattr(request, kind)
         if why := self._conflicts.of(session, request, kind):
             return FsError(errno.EIO, why)
+        renamed = self._renamed_victims(session, request, kind) if request.after or kind == "run" else []
+        if any(self._conflicts.is_rewritten(session, step, file) for step, file in renamed):
+            return FsError(errno.EIO, "another mount has written the file")
         changed = footprint.inodes(kind, message) + [one.ino for one in footprint.entries(self._txn, kind, message)]
+        changed += [file.ino for _, file in renamed]
         targets: list[_Target] = [*changed, *footprint.names(kind, message)]
         is_append = kind == "commit_slices" and message.append
         if not is_append and self._others_change(session, targets):
             return FsError(errno.EAGAIN if request.at_ns else errno.EIO, "another mount is changing the same file")
         return None
+
+    def _renamed_victims(self, session: int, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
+        """The files from which a change may take a name that the state does not show yet, because their rename is not applied.
+        Only files in the directories of such renames count, so that a refusal tells nothing about others."""
+        if not (victims := self._conflicts.victims(request, kind)):
+            return []
+        moving = {ino for (author, _), change in self._changes.items() if author == session for ino in change.moving}
+        moving.update(footprint.parents(kind, request.run) if kind == "run" else ())
+        places = [islice(ancestors.parents_of(self._txn, file), footprint.LEASED_NAMES_MAX) for _, file in victims]
+        return [victim for victim, parents in zip(victims, places, strict=True) if not moving.isdisjoint(parents)]
 
     def _others_change(self, session: int, targets: list[_Target]) -> bool:
         return any(author != session for target in targets for author in set(self._authors.get(target, ())))

@@ -61,6 +61,15 @@ class Conflicts:
                 return why
         return ""
 
+    def victims(self, request: meta_pb2.Request, kind: str) -> list[tuple[meta_pb2.Request, Inode]]:
+        """The files that a change means to remove or replace, each with its request or step. They may be anywhere."""
+        if kind == "run":
+            return [victim for one, step in footprint.steps(request.run) for victim in self.victims(step, one)]
+        if kind not in footprint.REMOVING or request.rename.flags & RENAME_EXCHANGE:
+            return []
+        meant = request.found[1:2] if kind == "rename" else request.found[:1]
+        return [(request, file) for file in footprint.find_all(self._txn, meant)]
+
     def is_rewritten(self, session: int, request: meta_pb2.Request, inode: Inode) -> bool:
         """Whether another mount has written the file."""
         leased_until = reads.leased_until(self._txn, session) if request.at_ns else 0

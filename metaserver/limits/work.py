@@ -91,6 +91,8 @@ class Work:
             return 0  # applying the change will report the corruption
         self.levels = min(self._deepest + self._moved, len(self._depths))
         units += max(len(self._depths) - known - 1, 0) * _ACCOUNT + walks * max(self.levels + self._earlier_levels, 0) * _LEVEL
+        if shape.is_buffered:  # it reads and writes the accounts anew
+            units += min(max(self.levels + self._earlier_levels, 0), known) * _ACCOUNT
         self.units += units + (listed(op) if shape.lists else 0)
         return units
 
@@ -110,7 +112,7 @@ class Work:
     # --- directories ---
 
     def _enter(self, shape: _Shape, op: Any) -> int:
-        """Find the depths of the directories in which an operation uses names. Returns how many these are."""
+        """Find the depths of the directories in which an operation uses names. Returns how often it walks up from one."""
         parents, limit = set(), len(self._depths) + 2 * ancestors.REACH  # an operation with more is refused
         for part in op.steps if shape.has_steps else (op,):
             for name in shape.parents:
@@ -125,6 +127,8 @@ class Work:
             if entry is not None and self._txn.get(keys.backlog(entry.ino)) is not None:
                 for other, _ in islice(ancestors.links_of(self._txn, entry.ino), 2):
                     self._depth(other)
+        if shape.has_steps:  # the new files of a directory share one walk
+            return len(parents) + len(op.steps) - [*map(type, op.steps)].count(ops.CreateFile)
         return len(parents)
 
     def _depth(self, ino: int) -> int:
@@ -238,6 +242,7 @@ class _Shape(NamedTuple):
     lists: tuple[str, ...]
     parents: tuple[str, ...]  # the fields that name a directory
     has_steps: bool  # they have these fields
+    is_buffered: bool  # as core/ops/run.py
     charged: str  # the field with an inode from which it walks up
     links: bool  # it gives `ino` another name
     removes: bool  # one name
@@ -252,6 +257,7 @@ def _shape(op: Any) -> _Shape:
         lists=tuple(name for name, text in types.items() if text.startswith("tuple[")),
         parents=("parent",) if op is ops.Run else tuple(name for name in ("parent", "parent2") if name in types),
         has_steps=op is ops.Run,
+        is_buffered=op in (ops.Run, ops.CreateFile),
         charged=inodes[-1] if inodes and does & (Does.RESIZE | Does.SUM_UP) else "",
         links="ino" in types and Does.ADD_NAME in does and Does.MAKE_INODE not in does,
         removes="name" in types and Does.REMOVE_NAME in does,

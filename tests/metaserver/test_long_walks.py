@@ -106,6 +106,21 @@ async def test_a_chain_of_directories_that_are_not_applied_yet_is_work(scene):
     assert work.units > WORK_MAX
 
 
+async def test_runs_in_a_deep_directory_count_for_their_accounts_and_for_each_step(scene):
+    """Unlike a single change, a run shares no accounts with the rest of its entry."""
+
+    def further(op):
+        work = Work(scene.store)
+        work.add(item(op))
+        return work.add(item(op))
+
+    bottom = await scene.chain(scene.volume.root, 100)
+    unlink, file = ops.Unlink(bottom, b"f", ROOT), ops.CreateFile(bottom, b"f", 0o644, 0, ROOT, 0, 0, 0, 0)
+    assert min(further(ops.Run((unlink,), (0,))), further(file)) > 5 * further(unlink)
+    assert further(ops.Run((unlink,) * 200, (0,) * 200)) > 200 * further(unlink)
+    assert further(ops.Run((file,) * 200, (0,) * 200)) < 2 * further(file)
+
+
 async def test_a_mirror_applies_few_records_of_deep_changes_at_a_time(scene):
     def entries(parent):
         sources = [ops.Entry(1, 0, (item(op),)) for op in creates(parent, 100)]

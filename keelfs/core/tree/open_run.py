@@ -5,6 +5,7 @@ The run remembers which checks a directory has passed, and what a new inode look
 
 Invariants
  - While a directory is open, its `inode` here is newer than the stored one. So a step reads inodes only through the run.
+ - A step calls `settle` before it reads an account or takes something from one, because charges may be postponed.
  - No step changes what the remembered checks depend on: the mode, owners, flags and ACLs of a directory, and those above it.
    There are two exceptions. A step that moves or removes a directory loads it, which closes it. A step that moves a directory
    to another parent is the last one of its run.
