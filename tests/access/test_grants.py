@@ -24,7 +24,7 @@ from keelfs.metaserver.access.caller import RemoteCaller
 from keelfs.metaserver.access.policy import Denied, Policy
 from keelfs.metaserver.config import ServerConfig
 from keelfs.metaserver.node_time import NodeTime
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 from tests.logs import capture_logs
 
 IDS = st.lists(st.integers(0, 3), min_size=1, unique=True).map(tuple)

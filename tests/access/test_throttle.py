@@ -28,7 +28,7 @@ from keelfs.raft.api import UNFINISHED
 from tests.access.granted import Site
 from tests.access.token_site import claim, live, site, survey
 from tests.kit.endless_reads import burn, make_endless
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 from tests.metaserver.stream_peer import ino_of
 from tests.waiting import let_pass, until
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from keelfs.core.chain import DELETED, NO_DIGEST, fold
 from keelfs.metaserver.store.errors import StoreCorrupt
 from keelfs.metaserver.store.layered import LayeredStore
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 Write = tuple[bytes, bytes | None]
 Entry = tuple[int, list[Write]]

@@ -20,7 +20,7 @@ from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from keelfs.metaserver.store.overlay import Overlay
 from keelfs.metaserver.store.pacing import RUN_KEYS, sorted_runs
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 #: Few enough keys that layers often say different things about the same one; short ones, one group, several groups.
 KEY_LIST = [

@@ -25,7 +25,7 @@ from keelfs.metaserver.store.incoming import IncomingFile
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.lmdb_store import LmdbStore
 from tests.forks import Fork
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 NEW_DIGEST = b"n" * 16
 NEW_INDEX = 900

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from keelfs.metaserver.store.layered import LayeredStore
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 
 def checkpoint(store: LayeredStore) -> None:

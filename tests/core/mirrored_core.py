@@ -11,7 +11,7 @@ from keelfs.core import keys, machine
 from keelfs.core.cluster import mirror
 from keelfs.core.entry import ROOT, Entry, Item, MirrorRecord
 from keelfs.core.model import Ino
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 

@@ -14,7 +14,7 @@ from keelfs.core import entry as e
 from keelfs.core.cluster import forks, mirror
 from keelfs.core.entry import ROOT
 from tests.core.mirrored_core import NUMBERS, Copy, Source, change
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 
 @settings(max_examples=60, deadline=None)

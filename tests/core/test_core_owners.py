@@ -14,7 +14,7 @@ from keelfs.core import entry as e
 from keelfs.core import invariants, keys, machine, reads
 from keelfs.core.cluster import mirror, succession
 from keelfs.core.entry import Entry, Item, MirrorRecord
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 
 class Site:

@@ -14,7 +14,7 @@ from keelfs.core.model import CHUNK_BYTES
 from keelfs.core.snapshots.history import SPANS_MAX
 from keelfs.core.write_buffer import WriteBuffer
 from keelfs.metaserver.replica import stepwise
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 SIZE = 120  # levels, and chunks
 

@@ -24,7 +24,7 @@ from keelfs.core.errors import FsError
 from keelfs.core.model import CopiedRange, Ino, KeyChange, Limits, Volume
 from keelfs.core.ops import compact_chunk
 from tests import acl_text
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 NAMES = (b"a", b"b", b"c")
 LISTS = ("u::rwx,u:7:r--,g::r-x,m::rwx,o::r--", "u::rwx,g:8:rwx,g::r-x,m::r-x,o::---")

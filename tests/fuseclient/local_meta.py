@@ -40,7 +40,7 @@ from keelfs.metaserver.session.endings import DETACHED
 from keelfs.metaserver.session.turns import Share
 from keelfs.protocol import wire
 from keelfs.protos import meta_pb2 as pb
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 T = TypeVar("T")
 

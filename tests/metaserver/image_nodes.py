@@ -13,7 +13,7 @@ from keelfs.metaserver.replica.applier import Applier, Proposal
 from keelfs.metaserver.store.checkpointer import Checkpointer
 from keelfs.metaserver.store.errors import StoreError
 from keelfs.metaserver.store.layered import LayeredStore
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 Writes = list[tuple[bytes, bytes | None]]
 

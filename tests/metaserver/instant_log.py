@@ -11,7 +11,7 @@ from keelfs.core.entry import Result
 from keelfs.metaserver.replica.applier import Applier
 from keelfs.metaserver.replica.observers import Observers
 from keelfs.metaserver.replica.writes import WriteLimits, Writes
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 
 class InstantLog:

@@ -21,7 +21,7 @@ from keelfs.metaserver.store import state_stream
 from keelfs.metaserver.store.errors import StoreError, StoreFull
 from keelfs.metaserver.store.layered import LayeredStore
 from keelfs.metaserver.store.marks import MARKS_MAX, WAITING_MAX
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 from tests.metaserver.image_nodes import Node, layered, other, pairs_of
 from tests.waiting import let_pass_async, until
 

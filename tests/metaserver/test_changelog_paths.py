@@ -42,7 +42,7 @@ class Told:
     """A state with a changelog, changed op by op; `paths` is where each op was, at that time."""
 
     def __init__(self) -> None:
-        from tests.kit.memory_store import MemoryStore
+        from tests.kit.state_in_memory import MemoryStore
 
         self.store = MemoryStore()
         self.disk = FaultyDisk()

@@ -14,7 +14,7 @@ from keelfs.core.cluster import mirror
 from keelfs.metaserver.replica import log_format
 from keelfs.protocol.client_stream import Disconnected
 from keelfs.protos import changelog_pb2, changelog_pb2_grpc, meta_pb2
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 from tests.metaserver.feed_reader import feed, records
 from tests.waiting import until
 

@@ -15,7 +15,7 @@ from keelfs.metaserver.mirror import site_loss
 from keelfs.metaserver.mirror.known_mirrors import GRACE_S, NOTE_S, Mirrors
 from keelfs.metaserver.replica import log_format
 from keelfs.protos.dump_pb2 import Batch, Node
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 HOUR = 3600

@@ -20,7 +20,7 @@ from keelfs.core.volumes import NEW
 from keelfs.metaserver.replica import waivers
 from keelfs.metaserver.replica.applier import Applier, EntryFailed, Proposal
 from keelfs.metaserver.store.layered import LayeredStore
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 ONE, TWO = 1, 2
 

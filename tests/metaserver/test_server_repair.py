@@ -17,7 +17,7 @@ from keelfs.metaserver.admin import admin_service as admin_module
 from keelfs.metaserver.admin.admin_service import AdminService
 from keelfs.metaserver.replica import log_format
 from keelfs.protos import raft_pb2
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 
 
 class Log:

@@ -15,7 +15,7 @@ from keelfs.core.model import ClonePiece
 from keelfs.metaserver.replica import log_format
 from keelfs.metaserver.replica.writes import WriteConditions, WriteLimits, Writes
 from keelfs.raft.errors import NotLeader, OutcomeUnknown, Refused, Stopped
-from tests.kit.memory_store import MemoryStore
+from tests.kit.state_in_memory import MemoryStore
 from tests.metaserver.instant_log import SlowLog
 
 OP = ops.CloseSession(1, False)
